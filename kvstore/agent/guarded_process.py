@@ -14,7 +14,7 @@ from kvstore.agent import launch, limits
 from kvstore.agent.child_process import ChildProcess
 from kvstore.agent.exits import StartError
 from kvstore.agent.guardian_channel import GuardianChannel
-from kvstore.base.tasks import wait_either
+from kvstore.base.tasks import shielded, wait_either
 
 _LOG = logging.getLogger(__name__)
 
@@ -138,7 +138,7 @@ class GuardedProcess(ChildProcess):
                 self.name,
             )
             self._channel.release()
-            await asyncio.shield(self._following)
+            await shielded(self._following)
 
     async def stop(self, number: int, timeout_s: float, kill_now: asyncio.Event) -> int:
         """Stops the process, and then its descendants, all within `timeout_s`."""

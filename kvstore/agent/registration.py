@@ -24,7 +24,7 @@ from typing import Any, Final
 from kvstore.agent import limits
 from kvstore.agent.config import ServiceConfig
 from kvstore.agent.health import result_of
-from kvstore.base.tasks import cancel_and_wait, wait_event
+from kvstore.base.tasks import cancel_and_wait, shielded, wait_event
 from kvstore.client.errors import KvError, UnauthenticatedError
 from kvstore.client.registry.aio import AsyncRegistry
 from kvstore.client.registry.results import AckSummary, RegisterResult, StatusResult
@@ -260,7 +260,7 @@ class Registration:
                 desired, owner=self._owner, extra=self._extra, timeout=self._request_timeout_s()
             )
         )
-        response = await asyncio.shield(self._registering)
+        response = await shielded(self._registering)
         self._lease = response.instance.lease
         self._owner = replace(self._owner, lease=self._lease)
         self._metadata = desired.metadata
@@ -475,7 +475,7 @@ class Registration:
         """Cancels the registration task, after waiting for any in-flight registration request."""
         if self._registering is not None and not self._registering.done():
             with contextlib.suppress(KvError):
-                await asyncio.shield(self._registering)
+                await shielded(self._registering)
         await cancel_and_wait(self._task)
 
 

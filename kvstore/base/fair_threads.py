@@ -13,6 +13,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Final
 
+from kvstore.base.tasks import shielded
 from kvstore.errors import TOO_MANY_REQUESTS
 
 _WAITING_MAX: Final = 1_000
@@ -42,11 +43,9 @@ class FairExecutor:
         # The thread keeps running if the caller is canceled, so it holds its slot until it
         # finishes.
         future.add_done_callback(self._on_done)
-        return await asyncio.shield(future)
+        return await shielded(future)
 
-    def _on_done[T](self, future: asyncio.Future[T]) -> None:
-        if not future.cancelled():
-            future.exception()  # mark as retrieved; the caller may have been canceled
+    def _on_done[T](self, _future: asyncio.Future[T]) -> None:
         self._running -= 1
         self._dispatch()
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
@@ -41,6 +41,28 @@ async def in_background(
     finally:
         task.cancel()
         await asyncio.wait((task,))
+
+
+async def shielded[T](work: Awaitable[T]) -> T:
+    """Waits for work that continues if the caller is canceled.
+
+    Unlike `asyncio.shield`, this logs no error if the work then fails. A client could otherwise
+    fill the log by canceling invalid requests.
+    """
+    future = asyncio.ensure_future(work)
+    if not future.done():
+        try:
+            await asyncio.wait((future,))
+        except asyncio.CancelledError:
+            future.remove_done_callback(_retrieve_exception)
+            future.add_done_callback(_retrieve_exception)
+            raise
+    return future.result()
+
+
+def _retrieve_exception(future: asyncio.Future[Any]) -> None:
+    if not future.cancelled():
+        future.exception()
 
 
 async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:

@@ -29,6 +29,7 @@ from collections.abc import Awaitable, Callable, Generator, Hashable, Sequence
 from sys import getsizeof
 from typing import Any, Final, cast
 
+from kvstore.base.tasks import shielded
 from kvstore.registry.limits import (
     CACHE_BYTES_MAX,
     CACHE_DEPENDENCY_BYTES,
@@ -240,7 +241,7 @@ class CacheSection[V]:
         else:
             self.hits += 1
         assert entry.task is not None
-        built: V = await asyncio.shield(entry.task)
+        built: V = await shielded(entry.task)
         return built
 
     def validator(self, key: Hashable, value: V) -> Callable[[], bool]:

@@ -23,6 +23,7 @@ from cryptography import x509
 
 from kvstore.base.atomic_files import file_stamp, write_atomic
 from kvstore.base.network.tls_contexts import key_file, new_context
+from kvstore.base.tasks import shielded
 from kvstore.security.certificates import make_self_signed, pem, private_pem
 from kvstore.security.limits import EXPIRY_WARNING_DAYS, RETRY_S
 from kvstore.security.pem_files import (
@@ -103,7 +104,7 @@ class Credentials:
             if stamps != self._stamps or retrying:
                 self._reload_task = asyncio.get_running_loop().create_task(self._reload(stamps))
         if self._reload_task is not None:
-            await asyncio.shield(self._reload_task)
+            await shielded(self._reload_task)
         if self._fatal_error:
             raise BadFileError(self._fatal_error)
         assert self.snapshot is not None, "not opened"

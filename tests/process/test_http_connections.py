@@ -95,7 +95,7 @@ class Member:
 @pytest.fixture(scope="module")
 def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
     directory = tmp_path_factory.mktemp("http")
-    authority = CertificateAuthority(directory / "certs")
+    authority = CertificateAuthority(directory / "certs", strict=True)
     own, ports = (
         authority.issue("server"),
         dict(zip(("consul", "tls", "eureka"), free_ports(3), strict=True)),

@@ -35,7 +35,7 @@ def post(server: Server, path: str, **fields: object) -> None:
 
 
 def test_certificate_users_and_shutdown(tmp_path: Path) -> None:
-    authority, (port,) = CertificateAuthority(tmp_path / "certs"), free_ports(1)
+    authority, (port,) = CertificateAuthority(tmp_path / "certs", strict=True), free_ports(1)
     own = authority.issue("server")
     flags = (
         f"--listen-consul=https://127.0.0.1:{port}",

@@ -136,7 +136,7 @@ def run(
 
 def secured_cluster(directory: Path, leak: str) -> tuple[Cluster, list[Ports], Credentials]:
     """Returns a cluster that requires client certificates on every port but DNS and metrics."""
-    ca = CertificateAuthority(directory / "ca")
+    ca = CertificateAuthority(directory / "ca", strict=True)
     own = ca.issue()
     tls = f"cert-file={own.cert}", f"key-file={own.key}", f"trusted-ca-file={ca.file}"
     flags = (

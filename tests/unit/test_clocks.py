@@ -49,6 +49,8 @@ ALLOWED = {
     "kvstore/frontends/http/messages.py": 1,
     # A TTL result outlasts a restart of the agent or its host, by at most its TTL.
     "kvstore/extensions/consul/local_agent/state.py": 2,
+    # Envoy reports the time of day at which a connection or stream began.
+    "kvstore/extensions/mesh/agent/envoy/terminator.py": 1,
     # Spans have timestamps.
     "kvstore/extensions/tracing/requests.py": 1,
     # A saved backup records when it was taken.
@@ -63,6 +65,7 @@ ALLOWED = {
     "kvstore/store/node/host.py": 1,
     # Certificates, CRLs and signed tokens have expiry dates.
     "kvstore/extensions/mesh/agent/identity.py": 1,
+    "kvstore/extensions/mesh/agent/gateway/placeholder.py": 1,
     "kvstore/agent/kubernetes/exec_plugin.py": 1,
     "kvstore/frontends/grpc/authentication.py": 1,
     "kvstore/client/transport/tls_diagnostics.py": 1,

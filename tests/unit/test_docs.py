@@ -160,6 +160,8 @@ def bound_names(body: Iterable[ast.stmt]) -> Iterator[str]:
             targets = node.targets
         elif isinstance(node, ast.AnnAssign):
             targets = [node.target]
+        elif isinstance(node, ast.TypeAlias):
+            targets = [node.name]
         for target in targets:
             if isinstance(target, ast.Name):
                 yield target.id

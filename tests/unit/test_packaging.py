@@ -63,6 +63,7 @@ def test_dependencies_of_earlier_versions_are_locked(commit: str) -> None:
     needed = tomllib.loads(shown.stdout)["project"]["dependencies"]
     locks = "".join((ROOT / f"requirements-{kind}.lock").read_text() for kind in ("build", "dev"))
     locked = re.findall(r"(?m)^([\w.-]+)==", locks)
+    needed = [each for each in needed if "python_version < '3.14'" not in each]
     names = {re.split(r"[^\w.-]", each)[0].lower().replace(".", "-") for each in needed}
     assert names <= {*locked}
 

@@ -52,8 +52,6 @@ def test_documented_install_commands_are_tested_by_the_release() -> None:
 def test_declared_python_versions_match_the_tested_ones() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     named = [each.rpartition(" ")[2] for each in project["classifiers"] if ":: 3." in each]
-    finder = (ROOT / "scripts" / "pythons").read_text()
-    (tested,) = re.findall(r"^for version in (.*); do$", finder, re.M)
-    assert named == tested.split()
+    assert named == (ROOT / ".python-version").read_text().split()
     assert project["requires-python"] == f">={named[0]}"
-    assert f"Python {named[0]} to {named[-1]}" in (ROOT / "docs/how-to/install.md").read_text()
+    assert f"| Python {named[0]} |" in (ROOT / "docs/how-to/install.md").read_text()

@@ -420,6 +420,8 @@ def check_public_names(path: Path, tree: ast.Module) -> None:
                         }
         elif isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
             defined.add(node.name)
+        elif isinstance(node, ast.TypeAlias):
+            bound.add(node.name.id)
         elif isinstance(node, ast.Import | ast.ImportFrom):
             bound.update(a.asname or a.name.split(".")[0] for a in node.names)
     if exported is None:

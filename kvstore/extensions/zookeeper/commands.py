@@ -10,6 +10,7 @@ from time import monotonic
 from typing import Final
 
 from kvstore import __version__
+from kvstore.base.tasks import shielded
 from kvstore.extensions.zookeeper.connection import Listener
 from kvstore.store.node.interface import Node
 
@@ -125,7 +126,7 @@ class FourLetterCommands:
             self._counting.done() and monotonic() >= self._count_valid_until
         ):
             self._counting = asyncio.get_running_loop().create_task(self._scan())
-        return await asyncio.shield(self._counting)
+        return await shielded(self._counting)
 
     async def _scan(self) -> int:
         started = monotonic()

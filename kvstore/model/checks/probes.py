@@ -20,6 +20,7 @@ from urllib.parse import SplitResult, urljoin
 from kvstore.base.async_import import load
 from kvstore.base.network.name_lookups import try_addresses
 from kvstore.base.network.tls_contexts import new_context, web_context
+from kvstore.base.tasks import shielded
 from kvstore.model.checks import limits
 from kvstore.model.checks.grpc_health import PROTOCOL, GrpcStatusError, NotGrpcError, check_health
 from kvstore.model.checks.spec import (
@@ -455,7 +456,7 @@ async def run_command(argv: Sequence[str]) -> tuple[int, bytes]:
         process_group=0,
     )
     try:
-        await asyncio.shield(watcher.exited)
+        await shielded(watcher.exited)
         # The remaining output is already in the pipe, but a background process could hold the pipe
         # open indefinitely.
         await asyncio.wait((watcher.output_closed,), timeout=limits.PIPE_GRACE_S)

@@ -10,6 +10,7 @@ import asyncio
 from functools import partial
 
 from kvstore.base.metrics import Metrics
+from kvstore.base.tasks import shielded
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.errors import ConfigurationError, StopKind, StopReason
@@ -142,7 +143,7 @@ class Node:
     async def wait_stopped(self) -> StopReason:
         """Waits until the member has stopped or must stop. The caller must then call `stop`."""
         assert self._stop_reason is not None, "the node was not started"
-        return await asyncio.shield(self._stop_reason)
+        return await shielded(self._stop_reason)
 
     @property
     def stopped(self) -> bool:

@@ -17,6 +17,7 @@ from typing import Final
 
 import msgpack
 
+from kvstore.base.tasks import shielded
 from kvstore.errors import LEADER_CHANGED, USER_EMPTY, USER_NOT_FOUND, Code, EtcdError, detach
 from kvstore.store.node.callbacks import Done
 from kvstore.store.node.interfaces import WritingMember
@@ -305,7 +306,7 @@ class Users:
 
     async def catch_up(self) -> bool:
         """Waits for `next_round` and returns its result."""
-        return await asyncio.shield(self.next_round())
+        return await shielded(self.next_round())
 
     async def try_catch_up(self) -> None:
         """Like `catch_up`, but gives up soon, for requests that a stalled member must serve."""

@@ -200,7 +200,7 @@ def test_quota_is_exceeded(tmp_path: Path) -> None:
 
 
 def test_certificate_expires_and_is_replaced(tmp_path: Path) -> None:
-    authority = CertificateAuthority(tmp_path / "ca")
+    authority = CertificateAuthority(tmp_path / "ca", strict=True)
     pair, [port] = authority.issue(days=90), free_ports(1)
     context = ssl.create_default_context(cafile=authority.file)
 

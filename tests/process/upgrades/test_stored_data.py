@@ -308,7 +308,10 @@ def test_secured_data_of_version_1_0(source, tmp_path):
         server.cluster = f"{server.name}={server.peer_url}"
     else:
         cluster = restored(sample / source, tmp_path)
-    authority, (plain, tls, zookeeper) = CertificateAuthority(tmp_path / "certs"), free_ports(3)
+    authority, (plain, tls, zookeeper) = (
+        CertificateAuthority(tmp_path / "certs", strict=True),
+        free_ports(3),
+    )
     own, root = authority.issue("server"), authority.issue("root")
     cluster.servers[0].extra = (
         f"--listen-consul=127.0.0.1:{plain},https://127.0.0.1:{tls}",

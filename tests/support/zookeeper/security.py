@@ -80,7 +80,7 @@ class Security:
 
     def __init__(self, directory: Path, *, require_sasl: bool = False) -> None:
         self.directory, self.require_sasl = directory, require_sasl
-        self.authority = CertificateAuthority(directory)
+        self.authority = CertificateAuthority(directory, strict=True)
         self.server = self.authority.issue("server")
         self.jaas = directory / "jaas.conf"
         self.jaas.write_text(SERVER_JAAS, "utf-8")

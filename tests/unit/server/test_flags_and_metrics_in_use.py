@@ -29,7 +29,8 @@ def test_every_node_setting_is_read_and_configurable() -> None:
     text = sources("store/node", "frontends/grpc") + (KVSTORE / "server/daemon.py").read_text()
     assert {name for name in names if not re.search(rf"config\.(node\.)?{name}\b", text)} == set()
     filled = (KVSTORE / "server/config.py").read_text()
-    unset = {name for name in names if not re.search(rf"^        {name}=", filled, re.M)}
+    assignment = r"(^        |replace\(node, .*)%s="
+    unset = {name for name in names if not re.search(assignment % name, filled, re.M)}
     assert unset == WITHOUT_A_FLAG
 
 

@@ -11,6 +11,7 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.base.tasks import shielded
 from kvstore.extensions.consul.federation.credentials import TlsContextLoader, load_token
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.limits import MEASURE_INTERVAL_S
@@ -81,7 +82,7 @@ class Datacenters(Collector):
         """Returns the names of all datacenters, the local one first and then by round-trip time."""
         self._measure()
         if self._measuring is not None and self._measured_at == -math.inf:
-            await asyncio.shield(self._measuring)
+            await shielded(self._measuring)
         return [self._settings.own, *(each.name for each in self.nearest())]
 
     def _measure(self) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Final
 import orjson
 from aiohttp import web
 
+from kvstore.base.tasks import shielded
 from kvstore.errors import USER_EMPTY, Code, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.http.request import ConsulRequest
@@ -57,7 +58,7 @@ class SharedBody:
                     self._compression = asyncio.ensure_future(
                         asyncio.to_thread(gzip_body, self.raw)
                     )
-                self._zipped = await asyncio.shield(self._compression)
+                self._zipped = await shielded(self._compression)
         return self._zipped
 
 

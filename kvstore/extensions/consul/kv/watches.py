@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
+from kvstore.base.tasks import shielded
 from kvstore.errors import COMPACTED, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import rules_of
@@ -176,7 +177,7 @@ class KeyWatches:
             )
         # The task has the permissions of its first request, which a change to users may take away.
         try:
-            result = await asyncio.shield(task)
+            result = await shielded(task)
         except EtcdError:
             if auth is self._node.users.state:
                 raise

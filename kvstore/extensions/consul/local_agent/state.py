@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple
 from kvstore.agent.runtime_interface import LOCAL_HOST
 from kvstore.base.atomic_files import sync_directory, write_atomic
 from kvstore.base.bounded_cache import BoundedCache
+from kvstore.base.tasks import shielded
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import ALIVE, MAINTENANCE
 from kvstore.extensions.consul.checks.definitions import CheckDefinition, CheckRequest
@@ -519,7 +520,7 @@ class LocalState:
 
     async def try_save(self) -> str:
         """Makes the state durable. Logs and returns the reason if that fails."""
-        return await asyncio.shield(self._save())
+        return await shielded(self._save())
 
     async def _save(self) -> str:
         async with self._saving:

@@ -10,6 +10,7 @@ from http import HTTPStatus
 
 from kvstore.base.audit_events import READ
 from kvstore.base.audit_notes import note_kind
+from kvstore.base.tasks import shielded
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer
@@ -111,7 +112,7 @@ class SnapshotEndpoints:
             self._require_management()
             # A client that disconnects must not leave the restore half done.
             self._applying = asyncio.create_task(_apply(restore), name="consul restore")
-            failure = await asyncio.shield(self._applying)
+            failure = await shielded(self._applying)
         if failure is not None:
             raise failure
         headers = {"Warning": f'299 - "{_skipped(restore)}"'} if restore.skipped else {}

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from kvstore.base.async_interface import cancel_and_wait
+from kvstore.base.tasks import shielded
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, NOT_PRIMARY_LESSOR, EtcdError, detach
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.ledger import Ledger, Starts
@@ -88,7 +89,7 @@ class GrantServer:
                 granted.append(name)
         while owed := [client for client in granted if ledger.must_write(client)]:
             ledger.not_written(owed)
-            await asyncio.shield(self._write_soon())
+            await shielded(self._write_soon())
         if ledger.due:
             self._write_soon()
         if ledger is not self._ledger or not self._node.is_leader:

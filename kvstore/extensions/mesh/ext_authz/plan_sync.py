@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from kvstore.base.async_interface import cancel_and_wait
+from kvstore.base.tasks import shielded
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, GATEWAY_PREFIX, PLANS_PREFIX
 from kvstore.registry.interface import Catalog
@@ -39,7 +40,7 @@ class PlanIndexSync:
         """Reloads everything and waits until the index is up to date."""
         self._changed(None)
         assert self._reload_task is not None
-        await asyncio.shield(self._reload_task)
+        await shielded(self._reload_task)
 
     def _changed(self, keys: Iterable[bytes] | None) -> None:
         if keys is None:

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvstore.base.async_interface import cancel_and_wait
+from kvstore.base.tasks import shielded
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.ext_authz.account import Account
 from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
@@ -74,7 +75,7 @@ class UsageRecorder:
         The write is shielded from cancellation, because an interrupted write has an unknown outcome
         and would be counted twice.
         """
-        if (error := await asyncio.shield(self._try_write())) is not None:
+        if (error := await shielded(self._try_write())) is not None:
             raise error
 
     async def _try_write(self) -> EtcdError | None:

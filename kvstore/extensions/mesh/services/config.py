@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from kvstore.base.async_interface import load
+from kvstore.base.tasks import shielded
 from kvstore.extensions.mesh.names import DOMAIN, Scope
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, USAGE_PREFIX
 from kvstore.model.interface import ADDRESSES_PREFIX, MESH_PREFIX, service_of_key
@@ -59,7 +60,7 @@ class MeshConfigSource:
             if self._load_task is None:
                 self._load_task = asyncio.create_task(self._load())
             # Shielded because other callers await the same task.
-            await asyncio.shield(self._load_task)
+            await shielded(self._load_task)
         return self._snapshot
 
     async def _load(self) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from time import perf_counter
 from typing import Final
 
+from kvstore.base.tasks import shielded
 from kvstore.extensions.mesh.envoy.backends import Outline, outline_of
 from kvstore.extensions.mesh.envoy.gateway.unserved_listeners import unserved_listeners
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
@@ -85,7 +86,7 @@ class XdsServer:
         while self._translation is None:
             self._reload_config()
             assert self._reading is not None
-            await asyncio.shield(self._reading)
+            await shielded(self._reading)
 
     # ---- clients -------------------------------------------------------------------------------
 

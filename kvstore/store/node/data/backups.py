@@ -12,7 +12,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Final, Protocol
 
-from kvstore.base.tasks import TaskSet, cancel_and_wait
+from kvstore.base.tasks import TaskSet, cancel_and_wait, shielded
 from kvstore.errors import STOPPED, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.data.free_space import DiskMonitor
@@ -210,7 +210,7 @@ class Backups:
             opening = self._opening.spawn(
                 self._open(worker, b"" if marks is None else marks.packed())
             )
-            stream = await asyncio.shield(opening)
+            stream = await shielded(opening)
             watching = asyncio.create_task(self._watch(stream))
             packed = _pack_stream(stream, chunk, pack)
             # Read the next chunk while the current one is being sent.
@@ -226,7 +226,7 @@ class Backups:
         except StorageError as error:
             raise EtcdError(Code.UNAVAILABLE, f"etcdserver: {error}") from error
         finally:
-            await asyncio.shield(self._close(opening, worker))
+            await shielded(self._close(opening, worker))
 
     async def _open(self, worker: Worker, time_marks: bytes) -> SnapshotStream:
         stream = await worker.run(lambda: self._runtime.opened.files.stream_backup(time_marks))

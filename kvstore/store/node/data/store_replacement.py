@@ -12,6 +12,7 @@ import logging
 from typing import Protocol
 
 from kvstore.base import faults
+from kvstore.base.tasks import shielded
 from kvstore.errors import STOPPED, TIMEOUT, Code, EtcdError
 from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.interfaces import StorageContext
@@ -142,7 +143,7 @@ class StoreSwaps:
         """Rewrites the store file compactly. Raises EtcdError on failure or shutdown."""
         # A client that disconnects or times out must not interrupt the swap: the member would
         # resume on a store that a thread is closing.
-        await asyncio.shield(self._defragment())
+        await shielded(self._defragment())
 
     async def _defragment(self) -> None:
         runtime = self._runtime

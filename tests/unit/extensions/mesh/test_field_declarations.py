@@ -54,7 +54,7 @@ def test_declared_fields_are_documented():
 
 def test_unevaluated_annotation_is_rejected_instead_of_dropping_the_field():
     class Late(NamedTuple):
-        name: Annotated[str, TEXT, "name"]
+        name: "Annotated[str, TEXT, 'name']"  # noqa: UP037
 
     with pytest.raises(TypeError, match=r"Late\.name must not be a string"):
         Message("Late", "", Late)

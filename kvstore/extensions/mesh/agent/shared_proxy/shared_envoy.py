@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kvstore.agent.interface import MeshConfig, ServiceConfig
+from kvstore.base.tasks import shielded
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.extensions.mesh.agent.envoy import limits
@@ -222,7 +223,7 @@ class AdminCache:
             response.add_done_callback(partial(self._evict_failure, path))
             entry = self._entries[path] = _CacheEntry(response, run, now + self.ttl_s)
         # Shielded so that one canceled caller does not cancel the request for the others.
-        return await asyncio.shield(entry.response)
+        return await shielded(entry.response)
 
     def _evict_failure(self, path: str, response: asyncio.Future[str]) -> None:
         entry = self._entries.get(path)

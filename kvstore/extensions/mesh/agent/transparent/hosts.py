@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from kvstore.agent.runtime_interface import PERMANENT_ERRORS
 from kvstore.base.async_interface import load
+from kvstore.base.tasks import shielded
 from kvstore.client import KvError, mesh
 from kvstore.client.aio import AsyncClient
 from kvstore.client.registry import Health, Selection
@@ -119,7 +120,7 @@ class Hosts:
                 self._refresh(host, state)
             )
             if not state.is_open:  # otherwise the address is final, so refresh in the background
-                await asyncio.shield(state.refresh_task)
+                await shielded(state.refresh_task)
         if not state.address and name.lower().endswith(_FULL):
             if not state.is_resolved:
                 raise ConnectionError("the cluster is unavailable")
@@ -227,7 +228,7 @@ class ServiceEntryHosts:
         if self._clock() > self._refresh_at and self._refresh_task is None:
             self._refresh_task = asyncio.create_task(self._refresh())
         if self._refresh_task and not self._is_loaded:
-            await asyncio.shield(self._refresh_task)
+            await shielded(self._refresh_task)
         if exact := self._ports.get(host.name):
             return exact
         matching = [name for name in self._ports if covers(name, host.name)]
