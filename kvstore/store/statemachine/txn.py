@@ -177,16 +177,17 @@ def _version_holds(compare: Compare, version: Version, value: bytes) -> bool:
             return _compares(compare.result, 0, 0)
 
 
-def _compares[Operand: (int, bytes)](result: int, actual: Operand, expected: Operand) -> bool:
+def _compares(result: int, actual: Any, expected: Any) -> bool:
+    """Compares two integers or two byte strings."""
     match result:
         case Compare.EQUAL:
-            return actual == expected
+            return bool(actual == expected)
         case Compare.NOT_EQUAL:
-            return actual != expected
+            return bool(actual != expected)
         case Compare.GREATER:
-            return actual > expected
+            return bool(actual > expected)
         case Compare.LESS:
-            return actual < expected
+            return bool(actual < expected)
         case _:
             # etcd treats an unknown result operator as true.
             return True
