@@ -19,6 +19,7 @@ from kvstore.base.tasks import (
     in_background,
     poll_until,
     running,
+    shielded,
     wait_event,
 )
 
@@ -45,6 +46,7 @@ __all__ = (
     "resolve_async",
     "running",
     "try_addresses",
+    "shielded",
     "wait_event",
     "web_context",
 )

@@ -10,7 +10,7 @@ from time import monotonic
 from typing import Final
 
 from kvstore import __version__
-from kvstore.base.tasks import shielded
+from kvstore.base.async_interface import shielded
 from kvstore.extensions.zookeeper.connection import Listener
 from kvstore.store.node.interface import Node
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 import orjson
 from aiohttp import web
 
-from kvstore.base.tasks import shielded
+from kvstore.base.async_interface import shielded
 from kvstore.errors import USER_EMPTY, Code, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.http.request import ConsulRequest

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
-from kvstore.base.tasks import shielded
+from kvstore.base.async_interface import shielded
 from kvstore.errors import COMPACTED, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import rules_of

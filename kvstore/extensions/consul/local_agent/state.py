@@ -25,9 +25,9 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvstore.agent.runtime_interface import LOCAL_HOST
+from kvstore.base.async_interface import shielded
 from kvstore.base.atomic_files import sync_directory, write_atomic
 from kvstore.base.bounded_cache import BoundedCache
-from kvstore.base.tasks import shielded
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import ALIVE, MAINTENANCE
 from kvstore.extensions.consul.checks.definitions import CheckDefinition, CheckRequest

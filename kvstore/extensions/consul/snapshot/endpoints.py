@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 
+from kvstore.base.async_interface import shielded
 from kvstore.base.audit_events import READ
 from kvstore.base.audit_notes import note_kind
-from kvstore.base.tasks import shielded
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer

@@ -12,8 +12,7 @@ import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
-from kvstore.base.async_interface import cancel_and_wait
-from kvstore.base.tasks import shielded
+from kvstore.base.async_interface import cancel_and_wait, shielded
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, NOT_PRIMARY_LESSOR, EtcdError, detach
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.ledger import Ledger, Starts

@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
-from kvstore.base.async_interface import cancel_and_wait
-from kvstore.base.tasks import shielded
+from kvstore.base.async_interface import cancel_and_wait, shielded
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, GATEWAY_PREFIX, PLANS_PREFIX
 from kvstore.registry.interface import Catalog

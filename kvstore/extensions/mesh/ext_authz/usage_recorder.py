@@ -8,8 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from kvstore.base.async_interface import cancel_and_wait
-from kvstore.base.tasks import shielded
+from kvstore.base.async_interface import cancel_and_wait, shielded
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.ext_authz.account import Account
 from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer

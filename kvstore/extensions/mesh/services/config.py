@@ -10,8 +10,7 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.async_interface import load
-from kvstore.base.tasks import shielded
+from kvstore.base.async_interface import load, shielded
 from kvstore.extensions.mesh.names import DOMAIN, Scope
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, USAGE_PREFIX
 from kvstore.model.interface import ADDRESSES_PREFIX, MESH_PREFIX, service_of_key

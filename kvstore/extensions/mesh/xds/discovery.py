@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from time import perf_counter
 from typing import Final
 
-from kvstore.base.tasks import shielded
+from kvstore.base.async_interface import shielded
 from kvstore.extensions.mesh.envoy.backends import Outline, outline_of
 from kvstore.extensions.mesh.envoy.gateway.unserved_listeners import unserved_listeners
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient

@@ -12,8 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from typing import Any, Final
 
 from kvstore.agent.runtime_interface import PERMANENT_ERRORS
-from kvstore.base.async_interface import load
-from kvstore.base.tasks import shielded
+from kvstore.base.async_interface import load, shielded
 from kvstore.client import KvError, mesh
 from kvstore.client.aio import AsyncClient
 from kvstore.client.registry import Health, Selection
