@@ -87,8 +87,8 @@ _TCP_PORTS = "20000-20999"
 @click.option(
     "--publish-all",
     is_flag=True,
-    help="Serve every service as SERVICE.lb.kv.local, where the routes and rules of its other "
-    "hosts do not apply.",
+    help="Serve every service as SERVICE.lb.kv.local, except those that a Gateway resource routes "
+    "to.",
 )
 @click.option(
     "--open",

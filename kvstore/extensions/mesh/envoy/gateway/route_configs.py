@@ -29,7 +29,7 @@ from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry, merged
 from kvstore.extensions.mesh.envoy.gateway.keys import KEY_HEADER, require_key
 from kvstore.extensions.mesh.envoy.gateway.local_rate_limit import add_token_buckets
 from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer, GatewayPort
-from kvstore.extensions.mesh.envoy.gateway.published import published_services
+from kvstore.extensions.mesh.envoy.gateway.published import publication_filter
 from kvstore.extensions.mesh.envoy.gateway.routes import (
     AMBIGUOUS_PATH,
     GatewayRoutes,
@@ -192,13 +192,13 @@ class _Table:
         taken = frozenset(name for name in self._taken if covers(f"*.{suffix}", name))
         routed, patterns = self._routed_services()
         defined = self._defined_services()
-        published = published_services(context)
+        is_published = publication_filter(context)
         names = yield from _sorted([*context.all_names(), *defined])
         before = None
         for count, service in enumerate(names):
             if count % SERVICES_IN_A_STEP == 0:
                 yield
-            if service == before or (published is not None and service not in published):
+            if service == before or not is_published(service):
                 continue
             before = service
             port = defined[service] if service in defined else self._default_port(service)

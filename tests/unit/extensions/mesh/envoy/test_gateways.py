@@ -177,11 +177,37 @@ def test_only_published_services_have_a_built_in_name() -> None:
     assert [*hosts(client=gateway(publish=["shop/order"]))] == ["*", "order.lb.kvstore.local"]
 
 
-@pytest.mark.parametrize("port", [80, 9000])
-def test_a_service_with_its_own_host_has_no_built_in_name(port: int) -> None:
-    edge = served(f"{{port: {{number: {port}, name: http, protocol: HTTP}}, hosts: ['*']}}")
-    found = hosts(edge, web(f"{{{TO}}}"), client=gateway(publish=["shop/order", "shop/payment"]))
+@pytest.mark.parametrize(
+    "flags", [{"publish": ["shop/order", "shop/payment"]}, {"open": True}, {}], ids=str
+)
+@pytest.mark.parametrize(
+    ("server", "routes"),
+    [
+        (HTTP, f"http: [{{{TO}}}]"),
+        ("port: {number: 9000, name: a, protocol: HTTP}", f"http: [{{{TO}}}]"),
+        (HTTP, "http: [{route: [{destination: {host: other}}], mirror: {host: payment}}]"),
+        ("port: {number: 9000, name: a, protocol: TCP}", f"tcp: [{{{TO}}}]"),
+        (
+            "port: {number: 9000, name: a, protocol: TLS}, tls: {mode: PASSTHROUGH}",
+            f"tls: [{{match: [{{sniHosts: [a.b.c]}}], {TO}}}]",
+        ),
+    ],
+    ids=["http", "other-port", "mirror", "tcp", "tls"],
+)
+def test_a_service_with_its_own_host_has_no_built_in_name(
+    server: str, routes: str, flags: dict[str, Any]
+) -> None:
+    edge = served(f"{{{server}, hosts: ['*']}}")
+    routing = document("vs", f"hosts: [a.b.c]\ngateways: [edge]\n{routes}")
+    of = services(instance("payment", 1, "eu/a"), instance("order", 1, "eu/a"))
+    found = hosts(edge, routing, of=of, client=gateway(**flags))
     assert [each for each in found if ".lb." in each] == ["order.lb.kvstore.local"]
+
+
+def test_a_service_keeps_its_built_in_name_beside_its_built_in_port() -> None:
+    edge = served("{port: {number: 9000, name: a, protocol: TCP}, hosts: ['*']}", name="lb-payment")
+    routing = document("vs", f"hosts: ['*']\ngateways: [lb-payment]\ntcp: [{{{TO}}}]")
+    assert "payment.lb.kvstore.local" in hosts(edge, routing)
 
 
 def test_unreadable_services_are_omitted() -> None:
