@@ -122,11 +122,13 @@ def _find(
 
 
 def _look_up(cluster: Cluster, lookup: Resolution, names: ClusterLoadAssignment) -> None:
+    # Envoy rejects a round-robin cluster that has no name to look up.
+    is_round_robin = lookup is Resolution.DNS_ROUND_ROBIN and bool(names.endpoints)
     config = DnsCluster(
         dns_refresh_rate=duration(DNS_REFRESH_MS),
         respect_dns_ttl=True,
         dns_lookup_family=DnsLookupFamily.V4_PREFERRED,
-        all_addresses_in_single_endpoint=lookup is Resolution.DNS_ROUND_ROBIN,
+        all_addresses_in_single_endpoint=is_round_robin,
         typed_dns_resolver_config={
             "name": "envoy.network.dns_resolver.cares",
             "typed_config": _RESOLVER,

@@ -32,6 +32,10 @@ from envoy.config.endpoint.v3.endpoint_components_pb2 import LbEndpoint, Localit
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 
 from kvstore.extensions.mesh.envoy.backends import SOCKET_FILE, Backend, Port, is_address
+from kvstore.extensions.mesh.envoy.gateway.transport import (
+    is_uncertified_gateway,
+    without_sidecars,
+)
 from kvstore.extensions.mesh.envoy.limits import ENDPOINT_CACHE_SIZE, UNLIMITED
 from kvstore.extensions.mesh.envoy.messages import embedded, number, struct
 from kvstore.extensions.mesh.envoy.names import ClusterName
@@ -89,6 +93,8 @@ def assignment_of(
     context.has_endpoints = True
     if context.client.dialect is Dialect.GRPC:
         found = reachable(context, found, cluster_name.subset)
+    elif is_uncertified_gateway(context.client):
+        found = without_sidecars(context, found, cluster_name.subset)
     policy = context.policy(found.host, cluster_name.subset, found.port.number)
     groups = _Groups(context.client, policy.locality_settings)
     if found.instances:

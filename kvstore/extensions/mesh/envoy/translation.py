@@ -20,6 +20,7 @@ from kvstore.extensions.mesh.envoy.gateway.client_certificates import split_clus
 from kvstore.extensions.mesh.envoy.gateway.listeners import gateway_listener
 from kvstore.extensions.mesh.envoy.gateway.ports import GatewayPort, gateway_ports_of
 from kvstore.extensions.mesh.envoy.gateway.route_configs import closed_table, gateway_table
+from kvstore.extensions.mesh.envoy.gateway.transport import is_uncertified_gateway
 from kvstore.extensions.mesh.envoy.messages import Message, finished
 from kvstore.extensions.mesh.envoy.names import (
     CALL,
@@ -198,8 +199,10 @@ class Translation:
         if kind in (ResourceType.ROUTES, ResourceType.LISTENER):
             reduced |= {"region": "", "zone": "", "identity": "", "authorities": ""}
         elif kind is ResourceType.ENDPOINTS:
-            dialect = Dialect.GRPC if client.dialect is Dialect.GRPC else Dialect.ENVOY
-            # Only a gRPC client's endpoints depend on whether it has an identity.
+            # Only the endpoints of gRPC clients and gateways depend on whether they have an
+            # identity. A gateway that has one gets those of a sidecar.
+            is_distinct = client.dialect is Dialect.GRPC or is_uncertified_gateway(client)
+            dialect = client.dialect if is_distinct else Dialect.ENVOY
             identity = "any" if dialect is Dialect.GRPC and client.identity else ""
             reduced |= {"identity": identity, "authorities": "", "dialect": dialect}
         return replace(client, **reduced)

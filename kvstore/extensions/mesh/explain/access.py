@@ -11,6 +11,7 @@ from collections.abc import Container, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.envoy.backends import Backend
+from kvstore.extensions.mesh.envoy.gateway.transport import REMEDY, is_uncertified_gateway
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext, accepts_mutual_tls
 from kvstore.extensions.mesh.explain.descriptions import describe_rule
 from kvstore.extensions.mesh.explain.findings import ExplainFinding, by_instance
@@ -183,6 +184,10 @@ class ConnectionAnalysis:
             )
         if accepted is MutualTls.STRICT and plaintext_reason:
             text = f"{resource} requires {_MUTUAL}, but {plaintext_reason}: connections are closed"
+            return _Connection(False, False, text)
+        is_automatic = not (self._tls or resource) and instance.has_identity
+        if is_automatic and is_uncertified_gateway(self._context.client):
+            text = f"{self._name} has no certificate, so it sends nothing in plaintext; {REMEDY}"
             return _Connection(False, False, text)
         if plaintext_reason:
             return _Connection(False, True, f"plaintext: {plaintext_reason}")

@@ -19,7 +19,8 @@ from kvstore.extensions.mesh.envoy.detection import (
     service_port,
 )
 from kvstore.extensions.mesh.envoy.egress import blocking_policy
-from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
+from kvstore.extensions.mesh.envoy.gateway.transport import REMEDY, without_sidecars
+from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient
 from kvstore.extensions.mesh.envoy.push_context import (
     PushContext,
     TranslationContext,
@@ -54,6 +55,7 @@ from kvstore.extensions.mesh.protocols import declares_protocol
 from kvstore.extensions.mesh.resources.common_types import (
     APP_PORTS_KEY,
     GATEWAY_SERVICE,
+    TLS_MODE,
     protocol_of,
 )
 from kvstore.extensions.mesh.resources.endpoint_slices import targets_of
@@ -138,6 +140,7 @@ def explain(
         *analysis.unenforced(sidecars),
         *tokens(context, backend, sidecars),
         *at_gateways(context, host, routing.resource),
+        *_uncertified_gateways(push, backend),
         *(finding_of(each, names_instances=len(verdicts) > 1) for each in verdicts),
     )
     resources = context.result(None).sources
@@ -176,11 +179,13 @@ def _client(push: PushContext, caller_service: ServiceName | None, namespace: st
     label_sets = [set(labels_of(each).items()) for each in instances]
     common = set.intersection(*label_sets) if instances else {("app", caller_service.service)}
     identity = "its own" if all(map(is_in_mesh, instances)) else ""
+    is_gateway = caller_service.service == GATEWAY_SERVICE and "istio" in dict(common)
     return XdsClient(
         caller_service.namespace,
         caller_service.service,
         labels=tuple(sorted(common)),
         identity=identity,
+        dialect=Dialect.GATEWAY if is_gateway else Dialect.ENVOY,
     )
 
 
@@ -284,6 +289,29 @@ def _gateway_lines(
             yield f"route requests for it to {format_list(dict.fromkeys(destinations))}"
         elif is_described and str(host) in destinations:
             yield f"expose it as {format_list(names)}"
+
+
+def _uncertified_gateways(push: PushContext, backend: Backend) -> Iterator[ExplainFinding]:
+    """Reports the gateways that leave out some of the backend's endpoints."""
+    affected = [
+        each.id
+        for each in gateways_of(push)
+        if TLS_MODE not in each.labels.items()
+        and _size(without_sidecars(_gateway_context(push, each), backend, "")) < _size(backend)
+    ]
+    if affected:
+        text = f"without a certificate, {format_list(affected)} cannot call its sidecars; {REMEDY}"
+        yield ExplainFinding("gateways", False, text)
+
+
+def _size(backend: Backend) -> int:
+    return len(backend.instances) + len(backend.endpoints)
+
+
+def _gateway_context(push: PushContext, gateway: RunningGateway) -> TranslationContext:
+    labels = tuple(gateway.labels.items())
+    client = XdsClient(gateway.namespace, GATEWAY_SERVICE, labels=labels, dialect=Dialect.GATEWAY)
+    return TranslationContext(push, client)
 
 
 # ---- credentials --------------------------------------------------------------------------------

@@ -124,6 +124,15 @@ class ProxiedInstance(ABC):
                     "--allow-plaintext, or set allow_plaintext under mesh in the configuration file"
                 ) from None
             self.no_identity = str(error)
+            if self.config.edge:
+                _LOG.warning(
+                    "the gateway has no certificate, so it does not call services that use mutual "
+                    "TLS, unless a PeerAuthentication with the mode PERMISSIVE allows plaintext; "
+                    "retrying every %.0f s: %s",
+                    IDENTITY_RETRY_S,
+                    error,
+                )
+                return
             _LOG.info(
                 "%s has no certificate and is running without mutual TLS; retrying every %.0f s: "
                 "%s",
