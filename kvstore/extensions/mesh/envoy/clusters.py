@@ -214,7 +214,7 @@ def _lacks_certificate(tls: ClientTls, client: XdsClient, certificate: Credentia
     """Returns whether the caller lacks the required certificate or CA bundle."""
     if tls.mode is ClientTlsMode.ISTIO_MUTUAL:
         return not client.identity
-    if tls.mode is not ClientTlsMode.SIMPLE:
+    if tls.mode not in _CUSTOM_TLS_MODES:
         certificate = None
     if tls.is_unresolved or (certificate and not certificate.name):
         return True

@@ -172,7 +172,8 @@ class Translation:
             kind is ResourceType.LISTENER and not is_target
         ):
             return client
-        is_full = "|" in name and not self._is_configured(name.rpartition("|")[2])
+        host = split_cluster_name(name)[0].rpartition("|")[2]
+        is_full = "|" in name and not self._is_configured(host)
         if self._shared[0] is not client:
             self._shared = client, {}
         cached = self._shared[1]

@@ -19,6 +19,8 @@ from kvstore.extensions.mesh.envoy.detection import (
     service_port,
 )
 from kvstore.extensions.mesh.envoy.egress import blocking_policy
+from kvstore.extensions.mesh.envoy.gateway.certificate_users import certificate_users
+from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry
 from kvstore.extensions.mesh.envoy.gateway.transport import REMEDY, without_sidecars
 from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient
 from kvstore.extensions.mesh.envoy.push_context import (
@@ -47,6 +49,7 @@ from kvstore.extensions.mesh.policy.precedence import (
     destination_rule_of,
     hosts_of,
     request_authentications_of,
+    selected,
     service_entry_of,
     virtual_service_of,
 )
@@ -61,7 +64,7 @@ from kvstore.extensions.mesh.resources.common_types import (
 from kvstore.extensions.mesh.resources.endpoint_slices import targets_of
 from kvstore.extensions.mesh.resources.gateway import Gateway, Server
 from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource
-from kvstore.extensions.mesh.resources.routing import VirtualService
+from kvstore.extensions.mesh.resources.routing import Destination, VirtualService
 from kvstore.extensions.mesh.resources.traffic import DestinationRule
 from kvstore.model.instances import ISSUERS, Instance, results_of
 from kvstore.model.interface import ServiceName, ValidationError
@@ -141,6 +144,7 @@ def explain(
         *tokens(context, backend, sidecars),
         *at_gateways(context, host, routing.resource),
         *_uncertified_gateways(push, backend),
+        *_withheld_certificates(push, host),
         *(finding_of(each, names_instances=len(verdicts) > 1) for each in verdicts),
     )
     resources = context.result(None).sources
@@ -302,6 +306,40 @@ def _uncertified_gateways(push: PushContext, backend: Backend) -> Iterator[Expla
     if affected:
         text = f"without a certificate, {format_list(affected)} cannot call its sidecars; {REMEDY}"
         yield ExplainFinding("gateways", False, text)
+
+
+def _withheld_certificates(push: PushContext, host: Host) -> Iterator[ExplainFinding]:
+    """Reports the namespaces whose routes at a gateway may not use the host's client
+    certificate."""
+    denied: set[str] = set()
+    for running in gateways_of(push):
+        context = _gateway_context(push, running)
+        for authors, destination in _gateway_destinations(context):
+            if destination.host == host and (users := certificate_users(context, destination)):
+                denied.update(set(authors) - users)
+    if denied:
+        text = (
+            f"routes in {format_list(sorted(denied))} fail at gateways, because the client "
+            "certificate belongs to another namespace; to share it, list theirs and the gateway's "
+            "in the DestinationRule's exportTo"
+        )
+        yield ExplainFinding("certificates", False, text)
+
+
+def _gateway_destinations(
+    context: TranslationContext,
+) -> Iterator[tuple[tuple[str, ...], Destination]]:
+    """Yields the destinations of a gateway's routes and mirrors, with the routes' namespaces."""
+    policies, caller = context.push.policies, context.caller
+    for gateway in selected(policies, caller.labels):
+        for server in gateway.spec.servers:
+            for resource, routes in bound_to(policies, gateway, server, caller):
+                for route in routes.http:
+                    authors = RouteEntry(resource, route).authors
+                    yield from ((authors, each) for each in route.destinations)
+                for stream in (*routes.tls, *routes.tcp):
+                    authors = (resource.name.namespace,)
+                    yield from ((authors, each.destination) for each in stream.route)
 
 
 def _size(backend: Backend) -> int:

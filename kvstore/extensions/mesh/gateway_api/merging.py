@@ -115,7 +115,10 @@ def _build_routes(
     )
     if annotations.limit or annotations.limit_by_address:
         annotations = replace(annotations, owner=validator.resource.key.decode())
-    route = replace(rule.http, match=matches, mirrors=mirrors, annotations=annotations)
+    authors = (validator.resource.name.namespace,)
+    route = replace(
+        rule.http, match=matches, mirrors=mirrors, annotations=annotations, authors=authors
+    )
     if route.redirect:
         return _redirects(route, route.redirect, attached)
     status = _UNAVAILABLE if validator.resource.kind is Kind.GRPC_ROUTE else _INTERNAL_ERROR

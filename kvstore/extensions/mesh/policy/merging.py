@@ -44,7 +44,8 @@ def with_delegates(
                 text = f"http[{inner_at}] of {other.name} conflicts with this match"
                 remarks.append(Remark(f"spec.http[{at}].match", f"{text} and is ignored"))
             else:
-                routes.append(joined)
+                authors = (root.name.namespace, other.name.namespace)
+                routes.append(replace(joined, authors=authors))
     return replace(root.spec, http=tuple(routes)), remarks
 
 

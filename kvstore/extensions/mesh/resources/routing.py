@@ -819,6 +819,15 @@ class HttpRoute:
     invalid_backend_status: int = 0
     """The HTTP status returned for the traffic share of a nonexistent target. With 0, as in Istio
     routes, such a target is treated as a service without instances."""
+    authors: tuple[str, ...] = ()
+    """The namespaces whose resources define a merged route. Empty means that of the
+    VirtualService."""
+
+    @property
+    def destinations(self) -> list[Destination]:
+        """The destinations of the targets and of the mirrors."""
+        targets = [target.destination for target in self.route]
+        return targets + [mirror.destination for mirror in self.mirrors]
 
     @property
     def is_catch_all(self) -> bool:

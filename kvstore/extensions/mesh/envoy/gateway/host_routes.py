@@ -75,6 +75,11 @@ class RouteEntry(NamedTuple):
         return self.route.annotations or self.resource.spec.annotations
 
     @property
+    def authors(self) -> tuple[str, ...]:
+        """The namespaces whose resources define this route."""
+        return self.route.authors or (self.resource.name.namespace,)
+
+    @property
     def paths(self) -> list[StringMatch]:
         """The patterns that this route compares paths with."""
         return [pattern for each in self.route.match for pattern in each.paths]

@@ -126,7 +126,7 @@ class _Chains:
         self._policies = policies_of(context, gateway_port)
         _, self._key_servers = self._policies.tokens()
         self._tcp_chains = TcpChainBuilder(context, gateway_port.name, gateway_port.called)
-        self._certificates = ClientCertificates(context.push.policies)
+        self._certificates = ClientCertificates(context)
         self._tables: dict[str, None] = {}
         self._taken: set[str] = set()
 
@@ -240,7 +240,7 @@ class _Chains:
     def _passthrough(self, bound: BoundServer) -> Iterator[FilterChain]:
         """Builds the chains for TLS passthrough."""
         hosts = self._hosts(bound)
-        for _, routes in services_of(self._context, bound):
+        for resource, routes in services_of(self._context, bound):
             for route in routes.tls:
                 names = [name for match in route.match for name in match.sni_hosts]
                 overlapping = [
@@ -250,6 +250,7 @@ class _Chains:
                     if covers(host, name) or covers(name, host)
                 ]
                 filters = self._connections(route.route)
+                self._certificates.add_to_proxy(resource, filters[-1], is_passthrough=True)
                 yield from self._chain(overlapping, filters, None)
 
     def _connections(self, targets: tuple[Target, ...]) -> list[Filter]:

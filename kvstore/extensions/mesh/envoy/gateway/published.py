@@ -36,7 +36,6 @@ def _destinations(context: TranslationContext, server: BoundServer) -> Iterator[
     """Yields the destinations of all routes and mirrors of a server."""
     for _, routes in services_of(context, server):
         for route in routes.http:
-            yield from (target.destination for target in route.route)
-            yield from (mirror.destination for mirror in route.mirrors)
+            yield from route.destinations
         for stream in (*routes.tls, *routes.tcp):
             yield from (target.destination for target in stream.route)

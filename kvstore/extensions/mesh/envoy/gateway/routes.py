@@ -87,7 +87,7 @@ class GatewayRoutes:
         self._is_open = settings.is_open
         self._context = context
         self._builder = RouteBuilder(context, port)
-        self._certificates = ClientCertificates(context.push.policies)
+        self._certificates = ClientCertificates(context)
         self._closed: dict[Host, str] = {}
 
     @property
@@ -127,7 +127,7 @@ class GatewayRoutes:
         if step.is_guard:
             yield built
             return
-        self._certificates.add_to_route(entry.resource, built)
+        self._certificates.add_to_route(entry, built)
         for paths in reversed(ambiguous_for_prefix(entry.rewrite, match, patterns)):
             yield _ambiguous(built.match, header_match(":path", StringMatch(Match.REGEX, paths)))
         checks = rewrite_checks(rewrite_probes(entry.rewrite, match, patterns))
