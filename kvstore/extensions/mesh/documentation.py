@@ -97,8 +97,9 @@ Gateway's `MUTUAL` within a second, including on open connections. Allowed calle
   `destination.ip`, `connection.sni` or a certificate from outside the mesh, the proxy waits for the
   client to send data, so it cannot serve protocols in which the server speaks first.
 * At a sidecar, `remoteIpBlocks` and `remote.ip` trust the last entry of `X-Forwarded-For` only from
-  a gateway with an identity. For other callers, an `ALLOW` rule must match both that entry and the
-  peer address, and other rules match either. Behind another proxy, allow its address as well.
+  a [trusted gateway](gateway.md#services-with-sidecars). For other callers, an `ALLOW` rule must
+  match both that entry and the peer address, and other rules match either. Behind another proxy,
+  allow its address as well.
 * At a workload without a PeerAuthentication, a `DENY` or `CUSTOM` rule on identities also matches
   plaintext callers. The mode `PERMISSIVE` exempts them.
 * Headers that receive a token's claims or a provider's response are removed from every request

@@ -6,7 +6,6 @@ import contextlib
 import json
 import socket
 import socketserver
-import ssl
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -327,16 +326,3 @@ def test_a_sidecar_removes_the_headers_that_the_mesh_sets(mesh: Mesh) -> None:
         received = exchange(port, request(headers=headers))
         assert b"kept" in received
         assert b"forged" not in received
-
-
-@pytest.mark.parametrize("caller", ["gateway", "gateway-2", "order"])
-def test_only_a_gateway_names_the_owner_of_an_api_key(mesh: Mesh, caller: str) -> None:
-    mesh.apply()
-    issued = mesh.authority.issue(hosts=[f"spiffe://cluster.local/ns/shop/sa/{caller}"])
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    context.load_cert_chain(issued.cert, issued.key)
-    connection = context.wrap_socket(connect(mesh.inbound["other"]))
-    received = finish(connection, request(headers="x-api-client: alice\r\n"))
-    assert f"sa/{caller}".encode() in received
-    assert (b"alice" in received) is (caller == "gateway")

@@ -499,7 +499,7 @@ class Mesh:
             return (is_listed or not condition.values) and not is_excluded
 
         is_allow = policy["spec"].get("action", "ALLOW") == "ALLOW"
-        is_from_gateway = request.identity.endswith("/sa/gateway")
+        is_from_gateway = self._is_trusted_gateway(request.identity, at)
         is_anonymous = not (request.identity or at.is_gateway or self._explicit_mode(at))
         could_be_anyone = is_anonymous and policy["spec"].get("action") in ("DENY", "CUSTOM")
         for rule in policy["spec"].get("rules", ()):
@@ -510,6 +510,27 @@ class Mesh:
             if any(all(map(holds, each)) for each in alternatives):
                 return True
         return False
+
+    def _is_trusted_gateway(self, identity: str, at: Listener) -> bool:
+        """A sidecar trusts the gateways of three namespaces, and those that ALLOW rules name."""
+        _, _, namespace, _, account = (identity or "////").split("/")
+        if account != "gateway":
+            return False
+        sources = [
+            each["source"]
+            for policy in self._attached("AuthorizationPolicy", at)
+            if policy["spec"].get("action", "ALLOW") == "ALLOW"
+            and "istio.io/dry-run" not in policy["metadata"].get("annotations", {})
+            for rule in policy["spec"].get("rules", ())
+            for each in rule.get("from", ())
+        ]
+        return namespace in (at.namespace, "default", "istio-system") or any(
+            f"{namespace}/gateway" in source.get("serviceAccounts", ())
+            or any(
+                it.endswith(f"/ns/{namespace}/sa/gateway") for it in source.get("principals", ())
+            )
+            for source in sources
+        )
 
     def _test(
         self, key: str, namespace: str, at: Listener, request: Request, claims: Mapping[str, Any]

@@ -9,8 +9,9 @@ the server is proxyless gRPC.
 Rules fail closed when HTTP or JWT attributes are unavailable: an ALLOW rule that needs them matches
 nothing, and a DENY rule applies without them.
 
-Any caller can send X-Forwarded-For. Unless the caller is a gateway, a sidecar therefore tests the
-remote address against both that header and the peer's address, and takes the stricter result.
+Any caller can send X-Forwarded-For. Unless the caller is a trusted gateway, a sidecar therefore
+tests the remote address against both that header and the peer's address, and takes the stricter
+result.
 """
 
 from __future__ import annotations
@@ -49,6 +50,7 @@ from kvstore.extensions.mesh.policy.precedence import (
 )
 from kvstore.extensions.mesh.policy.readings import strict_rule
 from kvstore.extensions.mesh.policy.reserved_headers import ReservedHeaders, reserved_headers
+from kvstore.extensions.mesh.policy.trusted_gateways import trusted_gateways
 from kvstore.extensions.mesh.resources.access import (
     Action,
     AuthorizationPolicy,
@@ -67,8 +69,15 @@ _ACTIONS: Final = {Action.AUDIT: RBAC.LOG, Action.DENY: RBAC.DENY, Action.ALLOW:
 _REQUEST: Final = "request."
 _TOKEN: Final = "request.auth."
 """Prefixes of the condition keys that need HTTP or JWT attributes."""
-_GATEWAY: Final = principals.account_like(StringMatch(Match.SUFFIX, f"/{GATEWAY_SERVICE}"), "")
-"""Matches a gateway of any namespace."""
+
+
+@dataclass(frozen=True, slots=True)
+class _PeerCheck:
+    """The inputs for checking a rule's remote addresses against the peer's address as well."""
+
+    action: Action
+    gateways: Sequence[str]
+    """The namespaces whose gateways are exempt."""
 
 
 @dataclass(slots=True)
@@ -95,11 +104,12 @@ def rules_of(
     sees_requests: bool = True,
     sees_tokens: bool = True,
     is_proxyless: bool = False,
-    checks_peer: bool = False,
+    gateways: Sequence[str] = (),
     denied: Mapping[str, Policy] = {},
 ) -> list[RbacRules]:
     """Builds the rules for a workload port, in evaluation order. `denied` contains additional DENY
-    rules by name. `checks_peer` means that the remote address may come from any caller."""
+    rules by name. If there are `gateways`, only the gateways of these namespaces are trusted to
+    report the remote address."""
     by_action = {action: RbacRules(action) for action in _ACTIONS}
     for name, policy in denied.items():
         by_action[Action.DENY].of(is_dry_run=False).policies[name].CopyFrom(policy)
@@ -111,8 +121,8 @@ def rules_of(
             if seen == rule or each.spec.action is not Action.ALLOW:
                 strict = strict_rule(seen, each.spec.action, is_portable=is_proxyless)
                 name = f"ns[{each.name.namespace}]-policy[{each.name.name}]-rule[{at}]"
-                action = each.spec.action if checks_peer else None
-                rbac.policies[name].CopyFrom(_policy(strict, inbound, each.name.namespace, action))
+                check = _PeerCheck(each.spec.action, gateways) if gateways else None
+                rbac.policies[name].CopyFrom(_policy(strict, inbound, each.name.namespace, check))
     return [each for each in by_action.values() if each.enforced or each.dry_run]
 
 
@@ -125,9 +135,9 @@ def matches_on_paths(resources: Iterable[MeshResource[AuthorizationPolicy]]) -> 
 
 
 def _policy(
-    rule: AuthorizationRule, inbound: Inbound, namespace: str, action: Action | None = None
+    rule: AuthorizationRule, inbound: Inbound, namespace: str, check: _PeerCheck | None = None
 ) -> Policy:
-    """Translates a rule. With its `action`, the remote address is also checked for the peer."""
+    """Translates a rule. With a `check`, the remote address is also checked for the peer."""
     of_permissions = [each for each in rule.conditions if each.key in _OF_REQUESTS]
     of_principals = [each for each in rule.conditions if each.key not in _OF_REQUESTS]
     return Policy(
@@ -137,7 +147,7 @@ def _policy(
         ],
         principals=[
             principals.every(
-                [*source_principals(each, action), *_callers(of_principals, namespace, action)]
+                [*source_principals(each, check), *_callers(of_principals, namespace, check)]
             )
             for each in rule.sources or (Source(),)
         ],
@@ -221,27 +231,28 @@ def _permission(condition: Condition, value: StringMatch, inbound: Inbound) -> P
             return Permission(requested_server_name=text_match(value))
 
 
-def source_principals(found: Source, action: Action | None = None) -> Iterator[Principal]:
+def source_principals(found: Source, check: _PeerCheck | None = None) -> Iterator[Principal]:
     """Yields one principal for each set field of a source. All of them must match."""
     # A source's service accounts include their namespace.
-    return _callers(found.conditions, "", action)
+    return _callers(found.conditions, "", check)
 
 
-def _remote_address(condition: Condition, action: Action) -> Principal:
+def _remote_address(condition: Condition, check: _PeerCheck) -> Principal:
     """Matches such that a forged X-Forwarded-For gains a caller nothing."""
     reported = principals.every([*_callers([condition], "")])
     peer = principals.every([*_callers([condition._replace(key="source.ip")], "")])
-    if action is Action.ALLOW:
-        return principals.every([reported, principals.one_of([_GATEWAY, peer])])
-    return principals.one_of([reported, principals.every([principals.none_of([_GATEWAY]), peer])])
+    gateways = [principals.account(ServiceName(each, GATEWAY_SERVICE)) for each in check.gateways]
+    if check.action is Action.ALLOW:
+        return principals.every([reported, principals.one_of([*gateways, peer])])
+    return principals.one_of([reported, principals.every([principals.none_of(gateways), peer])])
 
 
 def _callers(
-    found: Iterable[Condition], namespace: str, action: Action | None = None
+    found: Iterable[Condition], namespace: str, check: _PeerCheck | None = None
 ) -> Iterator[Principal]:
     for each in found:
-        if action and each.key == "remote.ip":
-            yield _remote_address(each, action)
+        if check and each.key == "remote.ip":
+            yield _remote_address(each, check)
             continue
         if included := [_caller(each, value, namespace) for value in each.values]:
             yield principals.one_of(included)
@@ -299,6 +310,8 @@ class InboundPolicies:
         else:
             self._resources = workload_policies_of(*workload, inbound.to.port)
         context.depend_on(*self._resources)
+        self.gateways = trusted_gateways(context.client.namespace, self._resources)
+        """The namespaces whose gateways a sidecar trusts."""
 
     def rules(self, *, sees_requests: bool, is_strict: bool = False) -> list[RbacRules]:
         """Returns the RBAC rules in evaluation order. `is_strict` means that callers need a
@@ -322,7 +335,7 @@ class InboundPolicies:
             resources,
             self._inbound,
             sees_requests=sees_requests,
-            checks_peer=sees_requests and not self._context.client.gateway,
+            gateways=self.gateways if sees_requests and not self._context.client.gateway else (),
             denied=denied,
         )
 

@@ -44,6 +44,9 @@ HTTP_ALPN: Final = ("http/1.0", "http/1.1", "h2c")
 """The application protocols that the HTTP inspector reports."""
 TCP_ALPN: Final = "kvstore-tcp"
 """A sidecar offers this in its mutual TLS handshake when it forwards a connection as TCP."""
+RELAY_ALPN: Final = "kvstore-relay"
+"""A gateway offers this first when it does the same. If the server's sidecar then parses HTTP, it
+does not take the headers for the gateway's own."""
 
 
 def add_inspector(listener: Listener, detection: Detection) -> None:
@@ -73,26 +76,28 @@ def announcement(context: TranslationContext, targets: Sequence[Target], port: i
         return []
     backends = target_backends(context, targets, port)
     # The filter replaces the ALPN list, which a server outside the mesh may reject.
-    if any(originates_tls(context, each, subset) for each, subset in backends):
+    is_outside = [originates_tls(context, each, subset) for each, subset in backends]
+    if context.client.gateway:
+        return [] if all(is_outside) else [_ANNOUNCE_RELAY]
+    if any(is_outside):
         return []
     return [_ANNOUNCE] if any(_may_detect(each) for each, _ in backends) else []
 
 
-_ANNOUNCE: Final = Filter(
-    name="envoy.filters.network.set_filter_state",
-    typed_config=packed(
-        set_filter_state_pb2.Config(
-            on_new_connection=[
-                {
-                    "object_key": "envoy.network.application_protocols",
-                    "format_string": {
-                        "text_format_source": {"inline_string": f"{TCP_ALPN},{MESH_PROTOCOL}"}
-                    },
-                }
-            ]
-        )
-    ),
-)
+def _offer(*protocols: str) -> Filter:
+    """Builds the filter that replaces the ALPN list of the upstream connection."""
+    value = {
+        "object_key": "envoy.network.application_protocols",
+        "format_string": {"text_format_source": {"inline_string": ",".join(protocols)}},
+    }
+    return Filter(
+        name="envoy.filters.network.set_filter_state",
+        typed_config=packed(set_filter_state_pb2.Config(on_new_connection=[value])),
+    )
+
+
+_ANNOUNCE: Final = _offer(TCP_ALPN, MESH_PROTOCOL)
+_ANNOUNCE_RELAY: Final = _offer(RELAY_ALPN, TCP_ALPN, MESH_PROTOCOL)
 
 
 def _may_detect(backend: Backend) -> bool:

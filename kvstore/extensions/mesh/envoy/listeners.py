@@ -53,6 +53,7 @@ from kvstore.extensions.mesh.envoy.handshake_authorization import (
 )
 from kvstore.extensions.mesh.envoy.inspector import (
     HTTP_ALPN,
+    RELAY_ALPN,
     TCP_ALPN,
     add_inspector,
     announcement,
@@ -78,6 +79,7 @@ from kvstore.extensions.mesh.envoy.request_rules import (
 )
 from kvstore.extensions.mesh.envoy.reserved_headers import (
     AT_SIDECARS,
+    AT_SIDECARS_IF_RELAYED,
     gateway_headers_filter,
     policy_headers_filter,
     reserve_headers,
@@ -236,6 +238,8 @@ _DENY_ALL: Final = (
     _CLOSE,
 )
 """Closes every connection."""
+_MUTUAL_TLS: Final = "mutual-tls"
+"""The name of the chain that takes the connections that mesh clients forward as TCP."""
 
 # ---- outbound -----------------------------------------------------------------------------------
 
@@ -323,7 +327,7 @@ def inbound_listener(
         first = [grpc_web()] if protocol is Protocol.GRPC_WEB else []
         # Without mutual TLS, a gateway looks like any other caller.
         if client.identity and accepted is not MutualTls.DISABLE:
-            first.append(gateway_headers_filter())
+            first.append(gateway_headers_filter(policies.gateways))
         filters = [_inbound_manager(context, name, policies, first)]
     else:
         rules = policies.rules(sees_requests=False)
@@ -340,6 +344,7 @@ def inbound_listener(
     else:
         # HTTP callers may always connect, because they get an error response if they are denied.
         chains = list(_chains(context, accepted, protocol, filters, rules))
+    chains += [*_relay_chains(chains)]
     built = _listener(name, (inbound.listen,), TrafficDirection.INBOUND, chains)
     if detection:
         add_inspector(built, detection)
@@ -397,7 +402,7 @@ def _chains(
         # The application's own TLS passes through.
         protocols = (MESH_PROTOCOL,) if protocol.is_encrypted else ()
         mutual = FilterChain(
-            name="mutual-tls",
+            name=_MUTUAL_TLS,
             filter_chain_match=FilterChainMatch(
                 transport_protocol="tls", application_protocols=protocols
             ),
@@ -438,6 +443,22 @@ def _detecting_chains(
         if chain.HasField("transport_socket"):
             chain.filter_chain_match.application_protocols.append(TCP_ALPN)
         yield chain
+
+
+def _relay_chains(chains: Iterable[FilterChain]) -> Iterator[FilterChain]:
+    """Yields the chain for the connections that a gateway forwards as TCP, if the port parses them
+    as HTTP. It removes the headers that only a gateway may set."""
+    for chain in chains:
+        config = http.HttpConnectionManager()
+        if chain.name == _MUTUAL_TLS and chain.filters[-1].typed_config.Unpack(config):
+            config.ClearField("early_header_mutation_extensions")
+            config.early_header_mutation_extensions.add(**AT_SIDECARS_IF_RELAYED)
+            relay = FilterChain()
+            relay.CopyFrom(chain)
+            relay.name = "relayed"
+            relay.filter_chain_match.application_protocols[:] = [RELAY_ALPN]
+            relay.filters[-1].typed_config.CopyFrom(packed(config))
+            yield relay
 
 
 def _inbound_manager(

@@ -60,14 +60,17 @@ def _early_removal(regex: str) -> Message:
 
 AT_SIDECARS: Final = _early_removal(_MISSPELLED)
 AT_GATEWAYS: Final = _early_removal(f"{_MISSPELLED}|{_FROM_GATEWAYS}|x-envoy-.*")
-"""The early header mutations of an inbound connection manager."""
+AT_SIDECARS_IF_RELAYED: Final = _early_removal(f"{_MISSPELLED}|{_FROM_GATEWAYS}|x-forwarded-for")
+"""The early header mutations of an inbound connection manager. The last is for connections that a
+gateway forwards as TCP, whose headers are those of its client."""
 
 
-def gateway_headers_filter() -> http.HttpFilter:
-    """Builds the sidecar's filter that accepts a gateway's headers only with a gateway's
-    certificate."""
-    identity = StringMatch(Match.REGEX, f".*URI=spiffe://[^/]+/ns/[^/]+/sa/{GATEWAY_SERVICE}")
-    is_other = Predicate(not_matcher=header_predicate("x-forwarded-client-cert", identity))
+def gateway_headers_filter(namespaces: Iterable[str]) -> http.HttpFilter:
+    """Builds the sidecar's filter that accepts a gateway's headers only with the certificate of a
+    gateway in one of these namespaces, of which there must be several."""
+    identities = (StringMatch(Match.SUFFIX, f"/ns/{it}/sa/{GATEWAY_SERVICE}") for it in namespaces)
+    trusted = [header_predicate("x-forwarded-client-cert", each) for each in identities]
+    is_other = Predicate(not_matcher=Predicate(or_matcher={"predicate": trusted}))
     config = late.HeaderMutation(mutations={"request_mutations": [_removal(_FROM_GATEWAYS)]})
     removal = extension("envoy.filters.http.header_mutation", config)
     return matched_filter("gateway_headers", skip_unless(is_other), removal)

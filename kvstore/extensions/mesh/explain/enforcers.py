@@ -29,6 +29,7 @@ from kvstore.extensions.mesh.policy.precedence import (
     jwt_rules_of,
     mutual_tls_of,
 )
+from kvstore.extensions.mesh.policy.trusted_gateways import trusted_gateways
 from kvstore.extensions.mesh.policy.workloads import labels_of
 from kvstore.extensions.mesh.resources.access import MutualTls
 from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE
@@ -99,7 +100,10 @@ class RequestCheck:
         policies = workload_policies_of(
             self._policies, instance.namespace, labels_of(instance), port
         )
-        return decide(self._enforcer(instance, connection)._replace(policies=policies), request)
+        enforcer = self._enforcer(instance, connection)._replace(
+            policies=policies, gateways=trusted_gateways(instance.namespace, policies)
+        )
+        return decide(enforcer, request)
 
     def _handshake_problem(self, instance: Instance, port: int, principal: str) -> str:
         mode = mutual_tls_of(self._policies, instance.namespace, labels_of(instance), port)

@@ -35,8 +35,9 @@ from kvstore.extensions.mesh.policy.path_normalization import (
 from kvstore.extensions.mesh.policy.precedence import JwtRules
 from kvstore.extensions.mesh.policy.readings import strict_rule
 from kvstore.extensions.mesh.policy.reserved_headers import reserved_headers
+from kvstore.extensions.mesh.policy.trusted_gateways import gateway_namespace
 from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy
-from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE, Truth
+from kvstore.extensions.mesh.resources.common_types import Truth
 from kvstore.extensions.mesh.resources.model import MeshResource, group_by_key
 from kvstore.extensions.mesh.resources.settings import MeshSettings
 
@@ -89,6 +90,8 @@ class Enforcer(NamedTuple):
     """The host name or wildcard that `routes` belong to."""
     is_open: bool = False
     """Whether the gateway runs with `--open`."""
+    gateways: Sequence[str] = ()
+    """The namespaces whose gateways a sidecar trusts."""
 
 
 class _Match(NamedTuple):
@@ -194,7 +197,7 @@ def _attributes(at: Enforcer, request: Request) -> Attributes:
     if 0 < at.trusted_hops <= len(forwarded):
         with suppress(ValueError):
             seen = replace(seen, remote_ip=str(ip_address(forwarded[-at.trusted_hops].strip())))
-    is_from_gateway = (seen.principal or "").endswith(f"/sa/{GATEWAY_SERVICE}")
+    is_from_gateway = gateway_namespace(seen.principal or "") in at.gateways
     seen = replace(seen, checks_peer=not (at.is_gateway or is_from_gateway))
     mode, path = at.settings.path_normalization, request.path
     seen = replace(seen, path=path, headers={**request.headers, **_pseudo(request, path)})

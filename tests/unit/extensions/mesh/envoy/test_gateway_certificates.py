@@ -48,8 +48,10 @@ ROUTES = {
     ),
     "weighted": (
         "protocol: HTTP}",
-        "http: [{route: [{destination: {host: other}, weight: 1}, "
-        "{destination: {host: vault.shop}, weight: 1}]}]",
+        (
+            "http: [{route: [{destination: {host: other}, weight: 1}, "
+            "{destination: {host: vault.shop}, weight: 1}]}]"
+        ),
     ),
     "tcp": ("protocol: TCP}", f"tcp: [{{{TO}}}]"),
     "tls": (

@@ -982,7 +982,9 @@ def test_equivalent_gateways_share_resources() -> None:
     assert shared(ResourceType.CLUSTER, PAYMENT, 1) == shared(ResourceType.CLUSTER, PAYMENT, 2)
     endpoints = ResourceType.ENDPOINTS, "outbound|8080||payment.shop.svc.cluster.local"
     near = replace(sidecar(), region="", zone="")
-    assert shared(*endpoints, 1) == translation.sharing(*endpoints, near)
+    certified = replace(gateway(), identity="/identity")
+    assert translation.sharing(*endpoints, certified) == translation.sharing(*endpoints, near)
+    assert shared(*endpoints, 1) == shared(*endpoints, 2) != translation.sharing(*endpoints, near)
 
 
 def test_a_route_for_escaped_names_is_no_catch_all() -> None:
