@@ -209,8 +209,14 @@ class Testbed:
                 else:
                     connection.sendall(b"hello\n")
                     response = "echo" if connection.recv(100) == b"hello\n" else CLOSED
-            except ConnectionError, ssl.SSLError:
+            except ssl.SSLError:
                 response = CLOSED
+            except ConnectionError:
+                response = CLOSED
+                if request.identity:
+                    # Python leaves this error in OpenSSL's queue until the next handshake, and
+                    # would raise it again for any other TLS connection of this thread.
+                    self._disconnect()
         return Observation(response, tuple(servers.consulted), tuple(servers.delivered))
 
     def _connect(self, at: Listener, request: Request) -> socket.socket:
