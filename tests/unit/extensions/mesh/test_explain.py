@@ -20,7 +20,7 @@ from kvstore.extensions.mesh.resources.access import AuthorizationPolicy
 from kvstore.extensions.mesh.resources.model import AnyResource, of_kind
 from kvstore.model.instances import ISSUERS, Status
 from kvstore.model.names import ServiceName, ValidationError
-from tests.support.mesh.samples import instance, services
+from tests.support.mesh.samples import IN_MESH, instance, services
 from tests.unit.extensions.mesh.builders import document, route
 
 ORDER = ServiceName("shop", "order")
