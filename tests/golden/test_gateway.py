@@ -28,10 +28,11 @@ FILES = sorted((Path(__file__).parent / "gateway").glob("*.yaml"))
 SEPARATOR = "\n# expected\n"
 SECURE = {"at": "0.0.0.0:8443", "certificate": "/etc/own/cert.pem", "key": "/etc/own/key.pem"}
 SHOP = services(
-    instance("payment", 1, "eu/a", "v1"),
-    instance("payment", 2, "eu/a", "v2"),
-    instance("database", 1, "eu/a", ports={"tcp": 5432}),
+    instance("payment", 1, "eu/a", "v1", metadata={}),
+    instance("payment", 2, "eu/a", "v2", metadata={}),
+    instance("database", 1, "eu/a", ports={"tcp": 5432}, metadata={}),
 )
+"""Instances without sidecars, because the gateway has no certificate."""
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)

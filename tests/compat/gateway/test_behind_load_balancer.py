@@ -33,7 +33,7 @@ metadata: {name: shop}
 spec:
   hosts: [shop.example.com]
   gateways: [shop]
-  http: [{route: [{destination: {host: payment}}]}]
+  http: [{route: [{destination: {host: storefront}}]}]
 """
 CLIENT = "203.0.113.7"
 FORWARDED_HEADERS = {"x_forwarded_for": f"198.51.100.1, {CLIENT}", "x_forwarded_proto": "https"}
@@ -57,7 +57,8 @@ def gateway(
 ) -> Iterator[Gateway]:
     """If configured, the gateway trusts one proxy and accepts large headers."""
     hops, kib = (1, 200) if is_configured else (0, 0)
-    directory, ports = tmp_path_factory.mktemp("gateway"), {"payment": backend.server_port}
+    directory = tmp_path_factory.mktemp("gateway")
+    ports = dict.fromkeys(("payment", "storefront"), backend.server_port)
     found = Gateway(directory, ports, DOCUMENTS, open=True, trusted_hops=hops, headers_kib=kib)
     yield found
     found.stop()

@@ -147,6 +147,7 @@ class Site:
         edge = GatewayConfig(
             listen=(ListenAddress(HERE, port),),
             is_open=True,
+            published=None,
             dns_zone="kvstore.local",
             **self._tracing,
         )

@@ -519,7 +519,9 @@ gateway:
         explicit_http_config:
           http_protocol_options: {}
   endpoints outbound|8080||payment.shop:
-    endpoints: []
+    endpoints:
+      - eu/a 10.0.16.1:8080, priority 0, weight 2
+      - eu/a 10.0.16.2:8080, priority 0, weight 2
   cluster grpc|80||payment.shop:
     name: grpc|80||payment.shop
     type: EDS

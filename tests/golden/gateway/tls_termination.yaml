@@ -1011,6 +1011,9 @@ gateway:
       envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
         explicit_http_config:
           http_protocol_options: {}
+  endpoints outbound|8080|v2|payment.shop:
+    endpoints:
+      - eu/a 10.0.16.2:8080, priority 0, weight 1
   cluster outbound|8080|v1|payment.shop:
     name: outbound|8080|v1|payment.shop
     type: EDS
@@ -1035,6 +1038,9 @@ gateway:
       envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
         explicit_http_config:
           http_protocol_options: {}
+  endpoints outbound|8080|v1|payment.shop:
+    endpoints:
+      - eu/a 10.0.16.1:8080, priority 0, weight 1
   cluster grpc|8080|v2|payment.shop:
     name: grpc|8080|v2|payment.shop
     type: EDS
@@ -1294,3 +1300,6 @@ gateway:
     common_lb_config:
       healthy_panic_threshold: {}
     alt_stat_name: database/shop|5432
+  endpoints outbound|5432||database.shop:
+    endpoints:
+      - eu/a 10.0.71.1:5432, priority 0, weight 1

@@ -183,7 +183,7 @@ def test_a_gateway_that_is_unserved_because_of_its_labels_is_reported() -> None:
     policies = Policies([edge, document("vs", f"hosts: [a.b.c]\ngateways: [edge]\n{to}")])
 
     def finding(team: str) -> Any:
-        labels = {"istio": "ingressgateway", "team": team}
+        labels = {"istio": "ingressgateway", "team": team, **IN_MESH}
         running = services(instance("gateway", 1, "eu/a", metadata=labels))
         found = explain(PushContext(policies, {**SHOP, **running}), "payment", "shop", "order")
         return topics(found)["gateways"]

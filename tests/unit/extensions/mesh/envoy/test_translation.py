@@ -705,7 +705,7 @@ def test_policy_changes_do_not_drain_connections(name: str, suffix: str) -> None
         table = built_message(ResourceType.ROUTES, "inbound|8080", each, client=client)
         assert len(table.typed_per_filter_config) == 1
     strict = document("pa", "mtls: {mode: STRICT}")
-    assert chains(strict) == {"mutual-tls": default["mutual-tls"]}
+    assert chains(strict) == {name: chain for name, chain in default.items() if name != "plain"}
     table = built_message(ResourceType.ROUTES, "inbound|8080", strict, client=client)
     denied = RBACPerRoute.FromString(table.typed_per_filter_config["access.deny"].value)
     assert list(denied.rbac.rules.policies) == ["plain"]
@@ -735,7 +735,7 @@ def test_inbound_filter_chains_by_mutual_tls_mode() -> None:
         )
         return [each.name for each in found.filter_chains]
 
-    assert chains("PERMISSIVE", "/id") == ["mutual-tls", "plain"]
+    assert chains("PERMISSIVE", "/id") == ["mutual-tls", "plain", "relayed"]
     assert chains("PERMISSIVE", "") == chains("DISABLE", "/id") == ["plain"]
-    assert chains("STRICT", "/id") == ["mutual-tls"]
+    assert chains("STRICT", "/id") == ["mutual-tls", "relayed"]
     assert chains("STRICT", "") == ["nobody"]

@@ -40,7 +40,8 @@ def transports(served: Policies) -> str:
     server = sidecar("payment", inbound=INBOUND)
     listener = translation.build(ResourceType.LISTENER, "inbound|8080", server).resource
     assert endpoints and listener
-    chains = [each.name for each in Listener.FromString(listener.body).filter_chains]
+    names = (each.name for each in Listener.FromString(listener.body).filter_chains)
+    chains = [name for name in names if name != "relayed"]  # a variant of `mutual-tls`
     sent = "mutual-tls" if b"tlsMode" in endpoints.body else "plain"
     return f"{sent} to {'both' if len(chains) > 1 else chains[0]}"
 
