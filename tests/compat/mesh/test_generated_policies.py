@@ -21,7 +21,7 @@ from tests.sim.campaigns import counts
 from tests.support.mesh.envoys import envoy
 from tests.support.policies import model
 from tests.support.policies.comparison import compare_seeds
-from tests.support.policies.layout import PROVIDERS, host_of, resource
+from tests.support.policies.layout import GATEWAY_API_HOSTS, PROVIDERS, host_of, resource
 from tests.support.policies.model import Outcome, Request
 from tests.support.policies.testbed import Testbed
 from tests.support.policies.transitions import run_transitions
@@ -91,6 +91,21 @@ def test_fresh_seeds(bed: Testbed, batch: int) -> None:
     )
     counts.record("policies", **found)
     check_coverage(found)
+
+
+def test_an_allow_policy_for_one_gateway_does_not_open_another(bed: Testbed) -> None:
+    target = {"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "public"}
+    bed.configure(
+        [
+            resource("AuthorizationPolicy", "edge", "a", {"targetRefs": [target], "rules": [{}]}),
+            resource("AuthorizationPolicy", "istio-system", "allow-nothing", {}),
+        ]
+    )
+    found = {
+        name: bed.send(bed.layout.listeners[name], Request(host=host)).response
+        for name, host in GATEWAY_API_HOSTS.items()
+    }
+    assert found == {"public": "200 application", "partner": "403 RBAC: access denied"}
 
 
 def check_transitions(found: Counter[str]) -> None:

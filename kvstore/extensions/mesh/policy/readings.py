@@ -242,7 +242,7 @@ def strict_rule(
         name: str, patterns: Sequence[StringMatch], *, is_negated: bool = False, flags: str = ""
     ) -> tuple[StringMatch, ...]:
         if (action is Action.ALLOW) != is_negated:
-            found = [certain(name, each) for each in patterns]
+            found = [it if it.how is Match.REGEX else certain(name, it) for it in patterns]
         else:
             found = [*dict.fromkeys((*patterns, *(possible(name, each) for each in patterns)))]
         any_bytes = ".*" if is_portable else ANY_BYTES
@@ -274,4 +274,12 @@ def strict_rule(
         else each
         for each in rule.conditions
     )
-    return replace(rule, operations=tuple(operations), conditions=tuple(conditions))
+    # What `certain` returns for a regular expression must hold in addition to it.
+    single_readings = (
+        each._replace(values=tuple(certain(each.names[0], it) for it in each.values), not_values=())
+        for each in rule.conditions
+        if action is Action.ALLOW
+        and each.key == "request.headers"
+        and any(it.how is Match.REGEX for it in each.values)
+    )
+    return replace(rule, operations=tuple(operations), conditions=(*conditions, *single_readings))
