@@ -15,6 +15,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvstore.client import Client, mesh
+from kvstore.extensions.mesh.resources.common_types import TLS_MODE
 from tests.support.agents import GatewayAgent
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.mesh.envoys import envoy
@@ -215,6 +216,42 @@ def test_each_gateway_presents_its_own_client_certificate(site: Site) -> None:
         site.apply(istio("DestinationRule", "a", "default", host="vault", trafficPolicy=policy))
         until(lambda: status("none") == 200, "the DestinationRule is in effect")
         assert clients[-1] == "rule"
+
+        (shared_port,) = free_ports(1)
+        server = {"port": {"number": shared_port, "name": "a", "protocol": "HTTP"}, "hosts": ["*"]}
+        http = [{"route": [{"destination": {"host": "vault.default"}}]}]
+        site.apply(
+            istio("Gateway", "shared", "blog", servers=[server]),
+            istio("VirtualService", "a", "blog", hosts=["*"], gateways=["shared"], http=http),
+        )
+        until(lambda: status("blog", shared_port), "the port is open")
+        assert (status("blog", shared_port), status("none")) == (503, 200)
+        assert "routes in blog fail" in str(site.client.call(mesh.explain("vault")))
+        shared = {"host": "vault", "trafficPolicy": policy, "exportTo": [".", "blog"]}
+        site.apply(istio("DestinationRule", "a", "default", **shared))
+        until(lambda: status("blog", shared_port) == 200, "the certificate is shared")
+
+
+def test_a_gateway_without_an_identity_calls_a_sidecar_only_if_allowed(site: Site) -> None:
+    backend = EchoBackend("ledger")
+    (gateway,) = site.client.registry.get_instances("gateway")
+    assert TLS_MODE not in gateway.metadata.items()  # the member has no secrets key
+
+    def status() -> int:
+        headers = {"host": "ledger.lb.kv.local"}
+        return http_request(("127.0.0.1", gateway.port), headers=headers).status
+
+    with ExitStack() as stack:
+        stack.callback(backend.stop)
+        site.client.registry.register(
+            "ledger", port=backend.server_port, address="127.0.0.1", metadata=dict([TLS_MODE])
+        )
+        until(lambda: status() != 404, "the service has its host name")
+        assert (status(), backend.requests) == (503, [])
+        assert "PERMISSIVE" in str(site.client.call(mesh.explain("ledger")))
+        policy = document("PeerAuthentication", "a", "default", mtls={"mode": "PERMISSIVE"})
+        site.apply(policy | {"apiVersion": "security.istio.io/v1"})
+        until(lambda: status() == 200, "plaintext is allowed")
 
 
 @pytest.mark.nightly

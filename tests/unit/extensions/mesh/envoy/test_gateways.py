@@ -204,7 +204,7 @@ def test_a_service_with_its_own_host_has_no_built_in_name(
     assert [each for each in found if ".lb." in each] == ["order.lb.kvstore.local"]
 
 
-def test_a_service_keeps_its_built_in_name_beside_its_built_in_port() -> None:
+def test_a_service_keeps_its_built_in_name_alongside_its_built_in_port() -> None:
     edge = served("{port: {number: 9000, name: a, protocol: TCP}, hosts: ['*']}", name="lb-payment")
     routing = document("vs", f"hosts: ['*']\ngateways: [lb-payment]\ntcp: [{{{TO}}}]")
     assert "payment.lb.kvstore.local" in hosts(edge, routing)
