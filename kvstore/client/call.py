@@ -11,7 +11,7 @@ from enum import Enum
 from functools import cache
 from typing import Any, NamedTuple
 
-from kvstore.pb.pool import message_class
+from google.protobuf.message_factory import GetMessageClass
 
 __all__ = ("Effect", "Method", "Unary", "as_is", "method_of")
 
@@ -44,7 +44,7 @@ def method_of(request: Any) -> Method:
     A unary and a streaming method can share a request type; the first in the .proto file is used.
     """
     return next(
-        Method(f"/{service.full_name}/{each.name}", message_class(each.output_type))
+        Method(f"/{service.full_name}/{each.name}", GetMessageClass(each.output_type))
         for service in request.file.services_by_name.values()
         for each in service.methods
         if each.input_type.full_name == request.full_name

@@ -4,9 +4,13 @@
 # source: identity.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from kvstore.pb import pool as _descriptor_pool
+from google.protobuf import symbol_database as _symbol_database
+from google.protobuf.internal import builder as _builder
 # @@protoc_insertion_point(imports)
 
+_sym_db = _symbol_database.Default()
 
 
 
@@ -14,8 +18,9 @@ from kvstore.pb import pool as _descriptor_pool
 DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0eidentity.proto\x12\x13kvstore.identity.v1\"B\n\x0bSignRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0f\n\x07service\x18\x02 \x01(\t\x12\x0f\n\x07request\x18\x03 \x01(\x0c\"s\n\x0cSignResponse\x12\x10\n\x08identity\x18\x01 \x01(\t\x12\x14\n\x0c\x63\x65rtificates\x18\x02 \x01(\t\x12\x13\n\x0b\x61uthorities\x18\x03 \x01(\t\x12\x16\n\x0erenew_after_ms\x18\x04 \x01(\x03\x12\x0e\n\x06signer\x18\x05 \x01(\t\"\x14\n\x12\x41uthoritiesRequest\"}\n\tAuthority\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x14\n\x0c\x63\x65rtificates\x18\x03 \x01(\t\x12\x15\n\rsigns_from_ms\x18\x04 \x01(\x03\x12\x18\n\x10trusted_until_ms\x18\x05 \x01(\x03\x12\x0f\n\x07\x65nds_ms\x18\x06 \x01(\x03\"\x80\x01\n\x13\x41uthoritiesResponse\x12\x14\n\x0c\x63\x65rtificates\x18\x01 \x01(\t\x12\x0e\n\x06signer\x18\x02 \x01(\t\x12\x33\n\x0b\x61uthorities\x18\x03 \x03(\x0b\x32\x1e.kvstore.identity.v1.Authority\x12\x0e\n\x06\x64omain\x18\x04 \x01(\t\"F\n\rRotateRequest\x12\x14\n\x0c\x63\x65rtificates\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x12\n\noverlap_ms\x18\x03 \x01(\x03\x32\x91\x02\n\x08Identity\x12K\n\x04Sign\x12 .kvstore.identity.v1.SignRequest\x1a!.kvstore.identity.v1.SignResponse\x12`\n\x0b\x41uthorities\x12\'.kvstore.identity.v1.AuthoritiesRequest\x1a(.kvstore.identity.v1.AuthoritiesResponse\x12V\n\x06Rotate\x12\".kvstore.identity.v1.RotateRequest\x1a(.kvstore.identity.v1.AuthoritiesResponseb\x06proto3')
 
 _globals = globals()
-_descriptor_pool.build(DESCRIPTOR, 'identity_pb2', _globals)
-if _descriptor_pool.PURE_PYTHON:
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'identity_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_SIGNREQUEST']._serialized_start=39
   _globals['_SIGNREQUEST']._serialized_end=105

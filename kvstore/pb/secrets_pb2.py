@@ -4,9 +4,13 @@
 # source: secrets.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from kvstore.pb import pool as _descriptor_pool
+from google.protobuf import symbol_database as _symbol_database
+from google.protobuf.internal import builder as _builder
 # @@protoc_insertion_point(imports)
 
+_sym_db = _symbol_database.Default()
 
 
 
@@ -14,8 +18,9 @@ from kvstore.pb import pool as _descriptor_pool
 DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\rsecrets.proto\x12\x12kvstore.secrets.v1\".\n\x10PutSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\x0c\"\x13\n\x11PutSecretResponse\" \n\x10GetSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"!\n\x11GetSecretResponse\x12\x0c\n\x04text\x18\x01 \x01(\x0c\"\x14\n\x12ListSecretsRequest\"#\n\x06Secret\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\"V\n\x13ListSecretsResponse\x12+\n\x07secrets\x18\x01 \x03(\x0b\x32\x1a.kvstore.secrets.v1.Secret\x12\x12\n\nnewest_key\x18\x02 \x01(\t\"\x0f\n\rResealRequest\"6\n\x0eResealResponse\x12\x10\n\x08resealed\x18\x01 \x01(\x03\x12\x12\n\nnewest_key\x18\x02 \x01(\t2\xdb\x02\n\x07Secrets\x12R\n\x03Put\x12$.kvstore.secrets.v1.PutSecretRequest\x1a%.kvstore.secrets.v1.PutSecretResponse\x12R\n\x03Get\x12$.kvstore.secrets.v1.GetSecretRequest\x1a%.kvstore.secrets.v1.GetSecretResponse\x12W\n\x04List\x12&.kvstore.secrets.v1.ListSecretsRequest\x1a\'.kvstore.secrets.v1.ListSecretsResponse\x12O\n\x06Reseal\x12!.kvstore.secrets.v1.ResealRequest\x1a\".kvstore.secrets.v1.ResealResponseb\x06proto3')
 
 _globals = globals()
-_descriptor_pool.build(DESCRIPTOR, 'secrets_pb2', _globals)
-if _descriptor_pool.PURE_PYTHON:
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'secrets_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_PUTSECRETREQUEST']._serialized_start=37
   _globals['_PUTSECRETREQUEST']._serialized_end=83

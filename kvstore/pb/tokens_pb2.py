@@ -4,9 +4,13 @@
 # source: tokens.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from kvstore.pb import pool as _descriptor_pool
+from google.protobuf import symbol_database as _symbol_database
+from google.protobuf.internal import builder as _builder
 # @@protoc_insertion_point(imports)
 
+_sym_db = _symbol_database.Default()
 
 
 
@@ -14,8 +18,9 @@ from kvstore.pb import pool as _descriptor_pool
 DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0ctokens.proto\x12\x0fkvstore.auth.v1\"#\n\x05Token\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\"0\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\"%\n\x13\x43reateTokenResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\"\"\n\x12RevokeTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x15\n\x13RevokeTokenResponse\"\x13\n\x11ListTokensRequest\"<\n\x12ListTokensResponse\x12&\n\x06tokens\x18\x01 \x03(\x0b\x32\x16.kvstore.auth.v1.Token2\x83\x02\n\x06Tokens\x12S\n\x06\x43reate\x12#.kvstore.auth.v1.CreateTokenRequest\x1a$.kvstore.auth.v1.CreateTokenResponse\x12S\n\x06Revoke\x12#.kvstore.auth.v1.RevokeTokenRequest\x1a$.kvstore.auth.v1.RevokeTokenResponse\x12O\n\x04List\x12\".kvstore.auth.v1.ListTokensRequest\x1a#.kvstore.auth.v1.ListTokensResponseb\x06proto3')
 
 _globals = globals()
-_descriptor_pool.build(DESCRIPTOR, 'tokens_pb2', _globals)
-if _descriptor_pool.PURE_PYTHON:
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tokens_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_TOKEN']._serialized_start=33
   _globals['_TOKEN']._serialized_end=68

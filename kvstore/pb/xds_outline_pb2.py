@@ -4,9 +4,13 @@
 # source: xds_outline.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from kvstore.pb import pool as _descriptor_pool
+from google.protobuf import symbol_database as _symbol_database
+from google.protobuf.internal import builder as _builder
 # @@protoc_insertion_point(imports)
 
+_sym_db = _symbol_database.Default()
 
 
 
@@ -14,8 +18,9 @@ from kvstore.pb import pool as _descriptor_pool
 DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x11xds_outline.proto\x12\x0fkvstore.mesh.v1\"U\n\x11XdsRequestOutline\x12\x11\n\tsubscribe\x18\x03 \x03(\x0c\x12\x13\n\x0bunsubscribe\x18\x04 \x03(\x0c\x12\x18\n\x10initial_versions\x18\x05 \x03(\x0c\x62\x06proto3')
 
 _globals = globals()
-_descriptor_pool.build(DESCRIPTOR, 'xds_outline_pb2', _globals)
-if _descriptor_pool.PURE_PYTHON:
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'xds_outline_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_XDSREQUESTOUTLINE']._serialized_start=38
   _globals['_XDSREQUESTOUTLINE']._serialized_end=123

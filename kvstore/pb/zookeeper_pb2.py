@@ -4,9 +4,13 @@
 # source: zookeeper.proto
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
+from google.protobuf import descriptor as _descriptor
 from kvstore.pb import pool as _descriptor_pool
+from google.protobuf import symbol_database as _symbol_database
+from google.protobuf.internal import builder as _builder
 # @@protoc_insertion_point(imports)
 
+_sym_db = _symbol_database.Default()
 
 
 
@@ -14,8 +18,9 @@ from kvstore.pb import pool as _descriptor_pool
 DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0fzookeeper.proto\x12\x14kvstore.zookeeper.v1\"(\n\x14RaiseRevisionRequest\x12\x10\n\x08revision\x18\x01 \x01(\x03\")\n\x15RaiseRevisionResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"c\n\x12ImportNodesRequest\x12)\n\x05nodes\x18\x01 \x03(\x0b\x32\x1a.kvstore.zookeeper.v1.Node\x12\x11\n\toverwrite\x18\x02 \x01(\x08\x12\x0f\n\x07\x64ry_run\x18\x03 \x01(\x08\"\xe7\x01\n\x04Node\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x11\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x88\x01\x01\x12&\n\x03\x61\x63l\x18\x03 \x03(\x0b\x32\x19.kvstore.zookeeper.v1.Acl\x12\x10\n\x08\x63time_ms\x18\x04 \x01(\x03\x12\x10\n\x08mtime_ms\x18\x05 \x01(\x03\x12\x0f\n\x07version\x18\x06 \x01(\x05\x12\x10\n\x08\x61version\x18\x07 \x01(\x05\x12\x10\n\x08sequence\x18\x08 \x01(\x05\x12\x11\n\tcontainer\x18\t \x01(\x08\x12\x0e\n\x06ttl_ms\x18\n \x01(\x03\x12\x11\n\tkeep_type\x18\x0b \x01(\x08\x42\x07\n\x05_data\"0\n\x03\x41\x63l\x12\r\n\x05perms\x18\x01 \x01(\x05\x12\x0e\n\x06scheme\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\"`\n\x13ImportNodesResponse\x12\x31\n\x07results\x18\x01 \x03(\x0b\x32 .kvstore.zookeeper.v1.NodeResult\x12\x16\n\x0emax_node_bytes\x18\x02 \x01(\x03\"\xc5\x01\n\nNodeResult\x12\x39\n\x07outcome\x18\x01 \x01(\x0e\x32(.kvstore.zookeeper.v1.NodeResult.Outcome\x12\x0e\n\x06reason\x18\x02 \x01(\t\x12\x10\n\x08\x63hildren\x18\x03 \x03(\t\"Z\n\x07Outcome\x12\r\n\tUNCHANGED\x10\x00\x12\n\n\x06\x43OPIED\x10\x01\x12\x0b\n\x07UPDATED\x10\x02\x12\x0c\n\x08REPLACED\x10\x03\x12\x0b\n\x07\x44IFFERS\x10\x04\x12\x0c\n\x08REJECTED\x10\x05\x32\xd9\x01\n\tZooKeeper\x12\x62\n\x0bImportNodes\x12(.kvstore.zookeeper.v1.ImportNodesRequest\x1a).kvstore.zookeeper.v1.ImportNodesResponse\x12h\n\rRaiseRevision\x12*.kvstore.zookeeper.v1.RaiseRevisionRequest\x1a+.kvstore.zookeeper.v1.RaiseRevisionResponseb\x06proto3')
 
 _globals = globals()
-_descriptor_pool.build(DESCRIPTOR, 'zookeeper_pb2', _globals)
-if _descriptor_pool.PURE_PYTHON:
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'zookeeper_pb2', _globals)
+if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_RAISEREVISIONREQUEST']._serialized_start=41
   _globals['_RAISEREVISIONREQUEST']._serialized_end=81
