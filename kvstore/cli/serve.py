@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, NoReturn
 
 import click
+import uvloop
 
 from kvstore.base import faults
 from kvstore.base.versions import version_text
@@ -77,20 +78,10 @@ def _run(config: ServerConfig, fault_points: Sequence[faults.Fault]) -> int:
         _usage_error(f"cannot write the log to {error.filename}: {error.strerror}")
     faults.arm(fault_points)
     try:
-        with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(run(config, log, watchdog=Watchdog(log)))
     finally:
         log.stop()
-
-
-def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Returns uvloop's event loop factory, or None if uvloop is not installed."""
-    try:
-        import uvloop
-    except ImportError:
-        return None
-    factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop
-    return factory
 
 
 def _exit(code: int) -> NoReturn:
