@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -18,7 +17,6 @@ from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.printers import FORMATS, Printer
 
 if TYPE_CHECKING:
-    from kvstore.cli.direct.client import DirectClient
     from kvstore.client.aio import AsyncClient
     from kvstore.client.blocking import Client
     from kvstore.client.call import Unary
@@ -32,7 +30,6 @@ class Session(AbstractContextManager["Session"]):
         output formats."""
         self._values = values
         self._client: Client | None = None
-        self._direct: DirectClient | None = None
         output_format = values["write_out"]
         if output_format not in FORMATS + extra_formats:
             formats = ", ".join(FORMATS + extra_formats)
@@ -48,8 +45,6 @@ class Session(AbstractContextManager["Session"]):
             raise CliError(f"{self.output_format} not supported as output format", BAD_FEATURE)
 
     def __exit__(self, *failure: object) -> None:
-        if self._direct is not None:
-            self._direct.close()
         if self._client is not None:
             self._client.close()
 
@@ -156,24 +151,11 @@ class Session(AbstractContextManager["Session"]):
 
     def call(self, operation: Unary[Any], *, timeout_s: float | None = None) -> Any:
         """Calls an RPC and returns the raw protobuf response, for the printers."""
-        return self.client.call(self._raw(operation, timeout_s))
-
-    def call_once(self, operation: Unary[Any], *, timeout_s: float | None = None) -> Any:
-        """Like `call`, for a command's only request. Avoids importing grpcio if possible."""
-        from kvstore.cli.direct.client import DirectClient, is_supported
-
-        if self._client is not None or not is_supported(self._values):
-            return self.call(operation, timeout_s=timeout_s)
-        if self._direct is None:
-            gc.freeze()  # as after importing the command
-            self._direct = DirectClient(self.endpoints, **self._arguments())
-        return self._direct.call(self._raw(operation, timeout_s))
-
-    def _raw(self, operation: Unary[Any], timeout_s: float | None) -> Unary[Any]:
-        return operation._replace(
+        raw = operation._replace(
             convert=lambda response: response,
             timeout_s=self.timeout_s if timeout_s is None else timeout_s,
         )
+        return self.client.call(raw)
 
     @cached_property
     def printer(self) -> Printer:

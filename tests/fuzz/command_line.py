@@ -66,10 +66,7 @@ def _commands() -> Iterator[Feed]:
     """Runs the CLI. An input has one argument per line, an empty line, and then standard input."""
     before = signal.getsignal(signal.SIGINT)
     terminal = CliRunner()
-    with (
-        patch.object(Session, "connect", lambda *_a, **_k: _NoClient()),
-        patch.object(Session, "call_once", Session.call),  # it would open its own connection
-    ):
+    with patch.object(Session, "connect", lambda *_a, **_k: _NoClient()):
 
         def feed(data: bytes) -> None:
             words, _, typed = data.partition(b"\n\n")

@@ -5,7 +5,7 @@
 - Clients: `grpc_methods`, `client_port`, `http_fast_path`, `real_member`, and one module per
   other protocol
 - Operators: `configuration`, `kubeconfig`, `backups`, `command_line`, `mesh`, `mesh_translation`
-- Server responses to the client: `client_side`, `direct_client`
+- Server responses to the client: `client_side`
 - Health check responses: `health_responses`
 - Token issuers: `issuer_responses`
 - Other datacenters: `other_datacenters`
@@ -13,7 +13,7 @@
 
 from __future__ import annotations
 
-from tests.fuzz import client_side, command_line, direct_client, kubeconfig
+from tests.fuzz import client_side, command_line, kubeconfig
 from tests.fuzz.core import (
     backups,
     client_port,
@@ -75,7 +75,6 @@ TARGETS: tuple[Target, ...] = (
     *mesh_translation.TARGETS,
     *command_line.TARGETS,
     *client_side.TARGETS,
-    *direct_client.TARGETS,
     *health_responses.TARGETS,
     *issuer_responses.TARGETS,
     *other_datacenters.TARGETS,

@@ -18,7 +18,6 @@ import pytest
 
 from kvstore.base.parsing.go_values import BadValueError, format_duration, parse_duration, parse_int
 from kvstore.cli.commands.txn import parse_compare, parse_operation
-from kvstore.cli.direct.http2 import Http2Client, StatusError
 from kvstore.cli.exits import CliError
 from kvstore.cli.options import DURATION
 from kvstore.cli.printers import FORMATS, Printer
@@ -545,12 +544,3 @@ def test_txn_text_rejects_numbers_beyond_64_bits(line: str) -> None:
     with pytest.raises(CliError):
         parse_compare(f'mod("k") > "{2**63}"')
     assert parse_compare(f'mod("k") > "{2**63 - 1}"') is not None
-
-
-def test_the_cli_rejects_repeated_response_headers() -> None:
-    settings, headers = bytes.fromhex("000000040000000000"), bytes.fromhex("00000101040000000188")
-    client = Http2Client()
-    client.start([(":path", "/a")], b"")
-    client.receive(settings + headers)
-    with pytest.raises(StatusError, match="trailers do not end the stream"):
-        client.receive(headers)

@@ -56,7 +56,7 @@ def put(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     key, arguments = put_arguments(args, options)
     if "value" not in arguments:
         arguments["value"] = b"" if options["ignore_value"] else _value_from_input()
-    session.printer.show("put", session.call_once(client.operations.put(key, **arguments)))
+    session.printer.show("put", session.call(client.operations.put(key, **arguments)))
 
 
 def _value_from_input() -> bytes:
@@ -135,7 +135,7 @@ def get(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
         raise bad_args("print-value-only is only for `--write-out=simple`")
     session.reject_formats("table")
     key, arguments = get_arguments(args, options)
-    response = session.call_once(client.operations.range(key, **arguments))
+    response = session.call(client.operations.range(key, **arguments))
     session.printer.show(
         "get", response, count_only=options["count_only"], values_only=options["print_value_only"]
     )
@@ -203,7 +203,7 @@ def _sorting(order: str, sort_by: str) -> dict[str, Any]:
 def delete(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
     """Delete a key or a range of keys, and print the number deleted."""
     key, arguments = delete_arguments(args, options)
-    session.printer.show("del", session.call_once(client.operations.delete(key, **arguments)))
+    session.printer.show("del", session.call(client.operations.delete(key, **arguments)))
 
 
 def delete_arguments(
@@ -251,5 +251,5 @@ def _key_range(
 @click.pass_obj
 def compaction(session: Session, /, revision: int, physical: bool) -> None:
     """Discard the key-value history before a revision."""
-    session.call_once(client.operations.compact(revision, physical=physical))
+    session.call(client.operations.compact(revision, physical=physical))
     emit((f"compacted revision {revision}",))

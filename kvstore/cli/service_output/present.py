@@ -34,19 +34,16 @@ def check_format(session: Session, *, protobuf: bool = False) -> None:
     session.reject_formats("fields", *(() if protobuf else ("protobuf",)))
 
 
-def call_registry[T](
-    session: Session, operation: Unary[T], *, wait_s: float = 0.0, once: bool = False
-) -> T:
+def call_registry[T](session: Session, operation: Unary[T], *, wait_s: float = 0.0) -> T:
     """Calls an RPC and returns its converted result. With `-w protobuf`, prints the raw response
     and exits.
 
     `wait_s` is how long the server may block on purpose, and is added to the command timeout.
-    `once` marks the command's only request; see `Session.call_once`.
     """
     check_format(session, protobuf=True)
     timeout_s = session.timeout_s + wait_s if wait_s else None
     try:
-        message = (session.call_once if once else session.call)(operation, timeout_s=timeout_s)
+        message = session.call(operation, timeout_s=timeout_s)
     except EtcdError as error:
         missing = re.search(_NO_NAMESPACE, error.message)
         if missing is None:

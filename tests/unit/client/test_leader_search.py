@@ -9,7 +9,6 @@ from typing import Any
 import grpc
 import pytest
 
-from kvstore.cli.direct.client import DirectClient
 from kvstore.client import Client, operations
 from kvstore.client.call import Effect
 from kvstore.client.limits import SPARE_CHANNELS
@@ -50,21 +49,20 @@ def members() -> Iterator[Members]:
     started.server.stop(0).wait()
 
 
-@pytest.fixture(params=[Client, DirectClient])
-def client(request: pytest.FixtureRequest, members: Members) -> Iterator[Any]:
-    created = request.param(members.endpoint)
-    yield created
-    created.close()
+@pytest.fixture
+def client(members: Members) -> Iterator[Client]:
+    with Client(members.endpoint) as created:
+        yield created
 
 
-def test_first_write_skips_members_without_a_leader(members: Members, client: Any) -> None:
+def test_first_write_skips_members_without_a_leader(members: Members, client: Client) -> None:
     members.leaderless = 2
     client.call(PUT)
     assert members.requests == [(0, True), (1, True), (2, True)]
 
 
 def test_without_any_leader_writes_wait_and_serializable_reads_are_served(
-    members: Members, client: Any
+    members: Members, client: Client
 ) -> None:
     members.leaderless = 100
     client.call(operations.range("k", serializable=True))

@@ -52,7 +52,7 @@ _EVENTS_MAX = 10_000
 def list_(session: Session, /, namespace: str | None, prefix: str) -> None:
     """List services, by default in all namespaces."""
     result = call_registry(
-        session, operations.list_services(namespace=namespace or "", prefix=prefix), once=True
+        session, operations.list_services(namespace=namespace or "", prefix=prefix)
     )
     print_result(
         session, json_output.summaries(result), views.services(result), *views.service_notes(result)
@@ -87,7 +87,6 @@ def get(
         operations.get_instances(
             service, namespace=namespace, selection=requested, linearizable=linearizable
         ),
-        once=True,
     )
     remarks = views.instance_notes(
         ServiceName(namespace, service), result, selected=requested != Selection(health=Health.ALL)
@@ -123,7 +122,6 @@ def explain(
     result = call_registry(
         session,
         operations.explain(service, instance, namespace=namespace, selection=requested),
-        once=True,
     )
     if session.output_format == "json":
         show_json(json_output.explanation(result))
@@ -199,7 +197,6 @@ def history(
             limit=0 if point_in_time else limit,
             newest_first=not point_in_time,
         ),
-        once=True,
     )
     if session.output_format == "json":
         show_json(json_output.history(result, point_in_time=point_in_time))

@@ -1,4 +1,4 @@
-"""Compares the CLI's direct client with grpcio against kvstore and etcd processes."""
+"""Tests how the CLI connects to kvstore and etcd processes: endpoints, TLS and failures."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.both_transports import run_direct, run_grpcio, same
 from tests.support.certificates import CertificateAuthority
+from tests.support.cli_output import run
 from tests.support.ports import free_ports
 from tests.support.servers import KVSTORE, make_cluster
 from tests.support.time_limits import until
@@ -45,20 +45,20 @@ def test_endpoint_forms_and_sizes(program: tuple[str, ...], short_directory: Pat
     cluster.servers[0].extra = (f"--listen-client-urls={','.join(urls)}",)
     with cluster:
         for form in forms:
-            assert same(f"--endpoints={form}", "put", "k", "v").stdout == b"OK\n"
+            assert run(f"--endpoints={form}", "put", "k", "v").stdout == b"OK\n"
         at = f"--endpoints={cluster.endpoints}", "--command-timeout=30s"
         for number in range(8):
-            assert same(*at, "put", f"big{number}", stdin=os.urandom(1_400_000)).code == 0
-        assert len(same(*at, "get", "big", "--prefix").stdout) > 8 * 1_400_000
+            assert run(*at, "put", f"big{number}", stdin=os.urandom(1_400_000)).code == 0
+        assert len(run(*at, "get", "big", "--prefix").stdout) > 8 * 1_400_000
         for size in (1_700_000, 20_000_000):
-            assert same(*at, "put", "k", stdin=bytes(size)).code == 1
-        assert same(*at, "put", "", "v").code == 1
-        assert same(*at, "service", "get", "none").code == (0 if program == KVSTORE else 4)
-        assert same(*at, "--user=a:b", "get", "k").stdout == b"k\nv\n"
-        assert same(*at, "--token=a\nb", "get", "k", delegates=True).code != 0
-        assert "may or may not" in run_direct(*at, "--command-timeout=0", "put", "k", "v").stderr
+            assert run(*at, "put", "k", stdin=bytes(size)).code == 1
+        assert run(*at, "put", "", "v").code == 1
+        assert run(*at, "service", "get", "none").code == (0 if program == KVSTORE else 4)
+        assert run(*at, "--user=a:b", "get", "k").stdout == b"k\nv\n"
+        assert run(*at, "--token=a\nb", "get", "k").code != 0
+        assert "may or may not" in run(*at, "--command-timeout=0", "put", "k", "v").stderr
         wrong = f"--endpoints=https://{cluster.endpoints}", "--insecure-skip-tls-verify"
-        output = same(*wrong, "--command-timeout=2s", "get", "k", delegates=True)
+        output = run(*wrong, "--command-timeout=2s", "get", "k")
         assert output.code == 2
         assert "does not use TLS" in output.stderr
 
@@ -79,10 +79,10 @@ def test_tls_and_authentication(program: tuple[str, ...], tmp_path: Path) -> Non
     anonymous = at, ca, f"--cert={nameless.cert}", f"--key={nameless.key}"
     with cluster:
         value = os.urandom(1_400_000)
-        assert same(at, ca, *as_root, "put", "k", stdin=value).code == 0
-        assert same(at, ca, *as_root, "get", "k").stdout == b"k\n" + value + b"\n"
-        assert same(at, ca, *as_root, "put", "k", stdin=bytes(20_000_000)).code == 1
-        assert same(at, "--insecure-skip-tls-verify", *as_root, "put", "k", "v").code == 0
+        assert run(at, ca, *as_root, "put", "k", stdin=value).code == 0
+        assert run(at, ca, *as_root, "get", "k").stdout == b"k\n" + value + b"\n"
+        assert run(at, ca, *as_root, "put", "k", stdin=bytes(20_000_000)).code == 1
+        assert run(at, "--insecure-skip-tls-verify", *as_root, "put", "k", "v").code == 0
         for flags, problem in (
             ((at, f"--cacert={other.file}", *as_root), "was not signed by a CA in"),
             ((at, *as_root), "that the system trusts"),
@@ -91,7 +91,7 @@ def test_tls_and_authentication(program: tuple[str, ...], tmp_path: Path) -> Non
             ((at, ca, f"--cert={foreign.cert}", f"--key={foreign.key}"), "certificate"),
             ((at,), "requires TLS"),
         ):
-            output = same(*flags, "--command-timeout=2s", "put", "k", "v", delegates=True)
+            output = run(*flags, "--command-timeout=2s", "put", "k", "v")
             assert (output.code, problem in output.stderr) == (2, True), output
         for setup in (
             "user add root:r",
@@ -99,13 +99,13 @@ def test_tls_and_authentication(program: tuple[str, ...], tmp_path: Path) -> Non
             "user add a:b",
             "auth enable",
         ):
-            assert run_grpcio(at, ca, *as_root, *setup.split()).code == 0
-        assert same(at, ca, *as_root, "get", "k").stdout == b"k\nv\n"
-        assert same(*anonymous, "--user=root:r", "put", "k", "v").stdout == b"OK\n"
-        assert "authentication failed" in same(*anonymous, "--user=root:x", "del", "k").stderr
-        assert "permission denied" in same(*anonymous, "--user=a:b", "del", "k").stderr
-        assert "invalid auth token" in same(*anonymous, "--token=x.1", "get", "k").stderr
-        assert same(*anonymous, "get", "k").code == 1
+            assert run(at, ca, *as_root, *setup.split()).code == 0
+        assert run(at, ca, *as_root, "get", "k").stdout == b"k\nv\n"
+        assert run(*anonymous, "--user=root:r", "put", "k", "v").stdout == b"OK\n"
+        assert "authentication failed" in run(*anonymous, "--user=root:x", "del", "k").stderr
+        assert "permission denied" in run(*anonymous, "--user=a:b", "del", "k").stderr
+        assert "invalid auth token" in run(*anonymous, "--token=x.1", "get", "k").stderr
+        assert run(*anonymous, "get", "k").code == 1
 
 
 def test_failures_of_members(program: tuple[str, ...], tmp_path: Path) -> None:
@@ -114,19 +114,19 @@ def test_failures_of_members(program: tuple[str, ...], tmp_path: Path) -> None:
         at = f"--endpoints={cluster.endpoints}", "--dial-timeout=500ms"
         for fail in (partial(first.signal, signal.SIGSTOP), first.kill):
             fail()
-            until(lambda: run_direct(f"--endpoints={second.endpoint}", "put", "k", "v").code == 0)
-            assert same(*at, "put", "k", "v").stdout == b"OK\n"
-            assert same(*at, "get", "k").stdout == b"k\nv\n"
+            until(lambda: run(f"--endpoints={second.endpoint}", "put", "k", "v").code == 0)
+            assert run(*at, "put", "k", "v").stdout == b"OK\n"
+            assert run(*at, "get", "k").stdout == b"k\nv\n"
         second.kill()
         until(lambda: not third.healthy())
-        assert same(*at, "get", "k", "--consistency=s").stdout == b"k\nv\n"
+        assert run(*at, "get", "k", "--consistency=s").stdout == b"k\nv\n"
         for command in (("get", "k"), ("put", "k", "v")):
             argv = f"--endpoints={third.endpoint}", "--command-timeout=1s", *command
             if program == KVSTORE:
-                assert same(*argv).code == 1
+                assert run(*argv).code == 1
             else:  # etcd waits for the deadline, and its error then races with grpcio's timer
-                for output in (run_grpcio(*argv), run_direct(*argv)):
-                    assert (output.code, "context deadline exceeded" in output.stderr) == (1, True)
+                output = run(*argv)
+                assert (output.code, "context deadline exceeded" in output.stderr) == (1, True)
 
 
 @pytest.mark.parametrize("command", ["get k", "put k v"])
@@ -138,10 +138,10 @@ def test_unreachable_endpoints(command: str, tmp_path: Path) -> None:
         socket.create_connection(full.getsockname()),
     ):
         for port in (*free_ports(1), hung.getsockname()[1], full.getsockname()[1]):
-            assert same(f"--endpoints=127.0.0.1:{port}", *argv).code == 2
+            assert run(f"--endpoints=127.0.0.1:{port}", *argv).code == 2
         secure = f"--endpoints=https://127.0.0.1:{hung.getsockname()[1]}"
-        assert same(secure, f"--cacert={CertificateAuthority(tmp_path).file}", *argv).code == 2
+        assert run(secure, f"--cacert={CertificateAuthority(tmp_path).file}", *argv).code == 2
         slow = f"--endpoints=127.0.0.1:{hung.getsockname()[1]}", *argv, "--dial-timeout=9s"
-        assert same(*slow).code == 1
-    assert same(f"--endpoints=localhost:{free_ports(1)[0]}", *argv).code == 2
-    assert same(f"--endpoints=unix://{tmp_path}/none", *argv, delegates=True).code == 2
+        assert run(*slow).code == 1
+    assert run(f"--endpoints=localhost:{free_ports(1)[0]}", *argv).code == 2
+    assert run(f"--endpoints=unix://{tmp_path}/none", *argv).code == 2
