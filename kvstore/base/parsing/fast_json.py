@@ -1,25 +1,55 @@
-"""Parses JSON with the results of the standard library, in a third of the time."""
+"""Parses JSON with orjson, in a third of the standard library's time.
+
+Equal keys share one string across calls, through a cache of fixed size. Values are not cached.
+"""
 
 from __future__ import annotations
 
 import json
-from typing import Any
+from codecs import BOM_UTF8
+from typing import Any, Final
 
-from jiter import from_json
+import orjson
+
+_INTEGERS: Final = range(-(2**63), 2**64)
+"""The integers that orjson parses exactly. It rounds all others to floats."""
+_DIGITS_TO_ZEROS: Final = bytes.maketrans(b"123456789", b"000000000")
+_LONG_NUMBER: Final = b"0" * len(str(2**63))
+
+
+def loads_input(data: bytes) -> Any:
+    """Parses a request. Raises ValueError unless it is standard JSON in UTF-8, without unpaired
+    surrogates or integers beyond 64 bits."""
+    parsed = orjson.loads(data.removeprefix(BOM_UTF8))
+    if _has_long_number(data):
+        json.loads(data, parse_int=_check_integer)
+    return parsed
 
 
 def loads(data: bytes, *, strict_unicode: bool = False) -> Any:
-    """Returns what `json.loads` returns, and raises what it raises.
+    """Parses a stored value. Returns what `json.loads` returns, and raises what it raises.
 
-    Equal keys share one string across calls, through a cache of fixed size. Values are not cached,
-    because they may be secrets.
+    Stored values can hold whatever `json` accepts, such as large integers, NaN, unpaired surrogates
+    and UTF-16, and members of all versions must agree on their meaning.
 
     With `strict_unicode`, an unpaired surrogate raises `UnicodeEncodeError`.
     """
-    try:
-        return from_json(data, cache_mode="keys")
-    except ValueError:  # json also accepts a BOM, UTF-16, unpaired surrogates and deeper nesting
-        parsed = json.loads(data)
+    if not _has_long_number(data):
+        try:
+            return orjson.loads(data)
+        except orjson.JSONDecodeError:
+            pass
+    parsed = json.loads(data)
     if strict_unicode:
         json.dumps(parsed, ensure_ascii=False).encode()
     return parsed
+
+
+def _has_long_number(data: bytes) -> bool:
+    """Returns whether there are enough consecutive digits to exceed 64 bits, even in a string."""
+    return _LONG_NUMBER in data.translate(_DIGITS_TO_ZEROS)
+
+
+def _check_integer(digits: str) -> None:
+    if int(digits) not in _INTEGERS:
+        raise ValueError(f"integer {digits} does not fit in 64 bits")

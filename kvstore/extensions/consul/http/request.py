@@ -259,7 +259,7 @@ def json_of(body: bytes, error_prefix: str = _DECODE_FAILED) -> Any:
     if not body.strip():
         raise ApiError(HTTPStatus.BAD_REQUEST, f"{error_prefix}: EOF")
     try:
-        return fast_json.loads(body)
+        return fast_json.loads_input(body)
     except (ValueError, RecursionError) as error:
         raise ApiError(
             HTTPStatus.BAD_REQUEST, f"{error_prefix}: {_describe_json_error(error)}"
@@ -270,8 +270,10 @@ def _describe_json_error(error: Exception) -> str:
     """Describes a JSON parse error."""
     if not isinstance(error, json.JSONDecodeError):
         return str(error)
+    if not error.doc:  # orjson omits a document that it cannot decode
+        return "the body is not valid UTF-8"
     rest = error.doc[error.pos :].lstrip()
-    if not rest or error.msg.startswith("Unterminated string"):
+    if not rest:
         return "unexpected EOF"
     return f"invalid character {rest[0]!r} at byte {error.pos}: {error.msg}"
 

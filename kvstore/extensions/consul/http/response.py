@@ -192,7 +192,7 @@ def json_body(value: Any, *, pretty: bool) -> bytes:
     try:
         # The copy drops the unused part of orjson's buffer, which cached values would retain.
         return bytes(memoryview(orjson.dumps(value)))
-    except TypeError:  # such as an unpaired surrogate, or an integer beyond 64 bits
+    except TypeError:  # stored values can hold unpaired surrogates and integers beyond 64 bits
         return bytes_of(json_text(value, pretty=False))
 
 

@@ -1,4 +1,4 @@
-"""Compares `fast_json.loads` with the standard library."""
+"""Compares the reader of stored values with the standard library, and tests that of requests."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from collections.abc import Callable
 
 import pytest
 
-from kvstore.base.parsing.fast_json import loads
+from kvstore.base.parsing.fast_json import loads, loads_input
 
 DOCUMENTS = (
     b'{"b":1,"a":[true,false,null],"b":{"":"x"}}\r\n',
     b"[0,-0,-0.0,0.1,1E5,1e400,5e-324,2.2250738585072011e-308,NaN,Infinity,-Infinity]",
     b"[9223372036854775808,-123456789012345678901234567890,123456789012345678901.5]",
+    b"[9223372036854775807,-9223372036854775808,18446744073709551615]",
+    b"[922337203685477580,-922337203685477580,0.1,-0,-0.0,1E5,5e-324,2.225073858507201e-308]",
     '["é😀\x7f","\\u00e9\\ud83d\\ude00\\u0000\\/\\b\\f\\n\\r\\t\\"\\\\"]'.encode(),
     b'["\\ud800","\\udc00\\ud800","\xed\xa0\x80"]',
     *('{"a":"é"}'.encode(each) for each in ("utf-8-sig", "utf-16", "utf-16-le", "utf-32-be")),
@@ -43,3 +45,32 @@ def test_results_and_errors_are_those_of_the_standard_library(count: int) -> Non
             mutated[start : start + rng.randint(0, 2)] = inserted
         data = bytes(mutated)
         assert outcome(loads, data) == outcome(json.loads, data), data
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"[-9223372036854775808,18446744073709551615]",
+        b'["18446744073709551616",0.18446744073709551616,18446744073709551616.0]',
+        '\ufeff{"é":\r\n["\\ud83d\\ude00",9223372036854775807]}\r\n'.encode(),
+    ],
+)
+def test_input_is_parsed_exactly(data: bytes) -> None:
+    assert repr(loads_input(data)) == repr(json.loads(data))
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"),
+    [
+        (b'{"a":[18446744073709551616]}', "18446744073709551616 does not fit in 64 bits"),
+        (b"-9223372036854775809", "does not fit in 64 bits"),
+        (b'"\\ud800"', "surrogate"),
+        (b'"\xed\xa0\x80"', "UTF-8"),
+        ("{}".encode("utf-16"), "UTF-8"),
+        (b"NaN", "unexpected character"),
+    ],
+)
+def test_input_that_only_stored_values_may_hold(data: bytes, cause: str) -> None:
+    assert outcome(loads, data) == repr(json.loads(data))
+    with pytest.raises(ValueError, match=cause):
+        loads_input(data)

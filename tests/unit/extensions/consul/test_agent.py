@@ -37,7 +37,8 @@ async def test_register_service(tmp_path: Path) -> None:
             ({"Name": "a", "Address": "0.0.0.0"}, "Invalid service address"),
             ({"Name": "a", "Weights": {"Passing": 0}}, "Invalid Weights: Passing must be greater"),
             ({"Name": "a", "Meta": {"a b": "1"}}, "Invalid Service Meta: "),
-            ({"Name": "a", "ID": "\ud800"}, f"{BODY}: json: ID contains an unpaired surrogate"),
+            ({"Name": "a", "ID": "\ud800"}, f"{BODY}: invalid character"),
+            (b'{"Name":"\xe9"}', f"{BODY}: the body is not valid UTF-8"),
             ({"Name": "a", "Port": "80"}, f"{BODY}: json: cannot unmarshal string into Port"),
             ({"Name": "a", "Port": 70000}, "invalid port main=70000"),
         ):

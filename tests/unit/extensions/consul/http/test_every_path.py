@@ -31,19 +31,18 @@ async def test_unknown_paths_and_redirects(tmp_path: Path) -> None:
 
 @on_loop
 async def test_unpaired_surrogates(tmp_path: Path) -> None:
-    """JSON allows them and UTF-8 does not, but later reads must still succeed."""
+    """UTF-8 cannot encode them. A body with one is rejected, and one in a path breaks no read."""
     async with http_frontends(tmp_path, make_app) as frontends:
         for method, path, body in (
             ("PUT", "session/create", rb'{"Name":"\ud800"}'),
             ("PUT", "txn", rb'[{"KV":{"Verb":"set","Key":"\ud800"}}]'),
             ("POST", "query", rb'{"Name":"\ud800","Service":{"Service":"web"}}'),
-            ("PUT", "event/fire/%FF", b""),
         ):
             response = await frontends.request(method, f"/v1/{path}", data=body)
-            assert response.status == 200, (path, response.text)
-        for path in ("session/list", "kv/?recurse", "query", "event/list"):
-            response = await frontends.get(f"/v1/{path}")
-            assert (response.status, b"?" in response.body) == (200, True), path
+            assert (response.status, "surrogate" in response.text) == (400, True), path
+        assert (await frontends.request("PUT", "/v1/event/fire/%FF", data=b"")).status == 200
+        response = await frontends.get("/v1/event/list")
+        assert (response.status, b"?" in response.body) == (200, True)
 
 
 @on_loop
