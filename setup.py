@@ -1,8 +1,8 @@
 """Build settings that pyproject.toml cannot express: mypyc compilation and the long description.
 
 With KVSTORE_COMPILE=1, the modules on the hot path are compiled to C extensions from the same
-source; see ARCHITECTURE.md. pip calls this through scripts/build_backend.py, which sets that
-variable if compilation is possible.
+source; see ARCHITECTURE.md. pip calls this through scripts/build_backend.py, which then adds
+mypyc to the build's requirements.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from typing import Any
 from setuptools import Extension, setup
 from setuptools.command.build import build
 from setuptools.command.build_ext import build_ext
-from setuptools.command.build_py import build_py
 from setuptools.errors import CompileError
 
 COMPILED = {
@@ -81,9 +80,6 @@ compiled dataclass hides the parameters of `Config` from `inspect` and `help`.
 
 OPTIMISED = os.environ.get("KVSTORE_OPTIMISED", "2")
 """The C compiler's optimization level, 0 to 3. The test build uses a lower one to save time."""
-
-PLAIN_BECAUSE = os.environ.get("KVSTORE_PLAIN_BECAUSE", "")
-"""The reason for a pure Python build, set by scripts/build_backend.py."""
 
 
 def long_description() -> str:
@@ -189,25 +185,16 @@ class CleanBuild(build):
         super().run()
 
 
-class BuildPackage(build_py):
-    """Records the reason for a pure Python build, which `kvstore --version` prints."""
-
-    def run(self) -> None:
-        super().run()
-        if PLAIN_BECAUSE and not self.editable_mode:
-            Path(self.build_lib, "kvstore", "why_plain.txt").write_text(PLAIN_BECAUSE + "\n")
-
-
 if __name__ == "__main__":
     # Do not compile for metadata requests or for `pip install -e`, where the extensions would
     # shadow the sources.
     building = {"build", "bdist_wheel"} & set(sys.argv)
-    compiling = os.environ.get("KVSTORE_COMPILE") == "1" and building and not PLAIN_BECAUSE
+    compiling = os.environ.get("KVSTORE_COMPILE") == "1" and building
     setup(
         long_description=long_description(),
         long_description_content_type="text/markdown",
         ext_modules=extensions() if compiling else [],
-        cmdclass={"build": CleanBuild, "build_py": BuildPackage, "build_ext": BuildInParallel},
+        cmdclass={"build": CleanBuild, "build_ext": BuildInParallel},
         # The unoptimized test build is large, and compressing it takes a tenth of the build's time.
         options={"bdist_wheel": {"compression": "stored" if OPTIMISED == "0" else "deflated"}},
     )

@@ -1,13 +1,9 @@
-"""The build backend: setuptools, plus mypyc unless KVSTORE_COMPILE=0 is set.
-
-If compilation is not possible, the package is pure Python and `kvstore --version` gives the reason.
-"""
+"""The build backend: setuptools, plus mypyc if KVSTORE_COMPILE=1 is set."""
 
 from __future__ import annotations
 
 import io
 import os
-import platform
 import re
 import shlex
 import shutil
@@ -15,7 +11,6 @@ import signal
 import sys
 import sysconfig
 import tarfile
-import traceback
 from pathlib import Path
 from typing import Any
 
@@ -40,37 +35,23 @@ __all__ = (
 )
 
 PINS = Path(__file__).resolve().parents[1] / "requirements-build.lock"
-ARCHITECTURES = ("x86_64", "aarch64", "arm64")
-"""The architectures for which mypyc's packages have Linux and macOS wheels."""
-NEWEST_PYTHON = (3, 14)
-"""The newest Python version for which they have wheels."""
-NOTICE = """
-Compiling kvstore, which takes about seven minutes on a slow two-core host.
-The compiled build handles 20 to 40% more key-value requests and registrations.
-To skip this, press Ctrl-C and run the command again with KVSTORE_COMPILE=0.
-"""
 
 
-def why_plain() -> str:
-    """Returns why compilation is not possible, or an empty string if it is."""
+def should_compile() -> bool:
+    """Returns whether to compile. Exits if KVSTORE_COMPILE is invalid or a tool is missing."""
     requested = os.environ.get("KVSTORE_COMPILE", "")
     if requested not in ("", "0", "1"):
         sys.exit(f"invalid KVSTORE_COMPILE={requested}: use 0 for pure Python or 1 to compile")
-    if requested == "0":
-        return "built with KVSTORE_COMPILE=0"
-    if (
-        platform.python_implementation() != "CPython"
-        or sys.version_info[:2] > NEWEST_PYTHON
-        or sys.platform not in ("linux", "darwin")
-        or platform.machine() not in ARCHITECTURES
-    ):
-        return "this platform or Python version is not supported by the compiler"
-    compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")
-    if shutil.which(compiler[0]) is None:
-        return "no C compiler was found"
-    if not Path(sysconfig.get_path("include"), "Python.h").exists():
-        return "Python's headers were not found"
-    return ""
+    if requested != "1":
+        return False
+    # Without these checks, the build would fail only after mypyc has generated all C files.
+    remedy = "or unset KVSTORE_COMPILE for pure Python"
+    compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")[0]
+    if shutil.which(compiler) is None:
+        sys.exit(f"cannot find the C compiler {compiler}: install it, {remedy}")
+    if not (header := Path(sysconfig.get_path("include"), "Python.h")).exists():
+        sys.exit(f"cannot find {header}: install Python's headers, {remedy}")
+    return True
 
 
 def build_sdist(sdist_directory: str, config_settings: Any = None) -> str:
@@ -88,40 +69,18 @@ def build_sdist(sdist_directory: str, config_settings: Any = None) -> str:
 
 
 def get_requires_for_build_wheel(config_settings: Any = None) -> list[str]:
-    """Returns mypyc's packages if compilation is possible."""
-    if why_plain():
+    """Returns mypyc's packages if the build needs them."""
+    if not should_compile():
         return []
     return re.findall(r"^[\w-]+==[\d.]+", PINS.read_text(), re.MULTILINE)
-
-
-def show_notice() -> None:
-    """Prints `NOTICE` on the terminal if there is one, because installers hide a build's output."""
-    try:
-        with open("/dev/tty", "r+b", buffering=0) as terminal:
-            terminal.write(NOTICE.encode())
-    except OSError:
-        sys.stderr.write(NOTICE)
 
 
 def build_wheel(
     wheel_directory: str, config_settings: Any = None, metadata_directory: str | None = None
 ) -> str:
-    """Builds a compiled wheel, falling back to a pure Python wheel that records the reason."""
-    reason = why_plain()
-    if not reason:
-        # Exit immediately on Ctrl-C. After a KeyboardInterrupt, the threads would compile the
-        # remaining files, and setuptools would report an error that causes the fallback below.
-        if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-            signal.signal(signal.SIGINT, signal.SIG_DFL)
-        # The scripts that set the variable print their own notice.
-        if not os.environ.get("KVSTORE_COMPILE"):
-            show_notice()
-        os.environ["KVSTORE_COMPILE"] = "1"  # for setup.py
-        try:
-            return build_meta.build_wheel(wheel_directory, config_settings, metadata_directory)
-        except Exception, SystemExit:
-            # Whatever the cause, a slower installation is better than none.
-            traceback.print_exc()
-            reason = "compiling failed; pip install -v shows why"
-    os.environ["KVSTORE_PLAIN_BECAUSE"] = reason
+    """Builds a pure Python wheel, or a compiled one with KVSTORE_COMPILE=1."""
+    # Exit immediately on Ctrl-C. After a KeyboardInterrupt, the threads would compile the
+    # remaining files.
+    if should_compile() and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
     return build_meta.build_wheel(wheel_directory, config_settings, metadata_directory)

@@ -31,15 +31,8 @@ def build_id() -> str:
     return f"{__version__}+{digest.hexdigest()[:12]}"
 
 
-def uncompiled_reason() -> str:
-    """Returns why this installation was not compiled, or "" if it was or is a source checkout."""
-    note = Path(kvstore.__file__).with_name("why_plain.txt")
-    return note.read_text().strip() if note.is_file() else ""
-
-
 def version_text() -> str:
     """Returns the output of `--version`, in etcd's format."""
-    reason = uncompiled_reason()
     return "\n".join(
         (
             f"kvstore Version: {__version__}",
@@ -47,7 +40,7 @@ def version_text() -> str:
             f"etcd Version: {PROTOCOL_VERSION}",  # the line that scripts for etcd look for
             f"Build ID: {build_id()}",
             f"Python Version: {platform.python_version()}",
-            f"Build: {build()}" + (f" ({reason})" if reason else ""),
+            f"Build: {build()}",
             f"OS/Arch: {platform.system().lower()}/{platform.machine()}",
         )
     )

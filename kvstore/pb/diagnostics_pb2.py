@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x11\x64iagnostics.proto\x12\x16kvstore.diagnostics.v1\"W\n\rReportRequest\x12\x0f\n\x07metrics\x18\x01 \x01(\x08\x12\x11\n\tsample_ms\x18\x02 \x01(\r\x12\x0f\n\x07scan_ms\x18\x03 \x01(\r\x12\x11\n\tbackup_ms\x18\x04 \x01(\r\"\x85\x04\n\x0eReportResponse\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x10\n\x08platform\x18\x03 \x01(\t\x12\x14\n\x0c\x61uth_enabled\x18\x04 \x01(\x08\x12@\n\x05\x66lags\x18\x05 \x03(\x0b\x32\x31.kvstore.diagnostics.v1.ReportResponse.FlagsEntry\x12\x0f\n\x07metrics\x18\x06 \x01(\t\x12\x37\n\x07\x63lients\x18\x07 \x03(\x0b\x32&.kvstore.diagnostics.v1.ClientActivity\x12\x34\n\x08prefixes\x18\x08 \x03(\x0b\x32\".kvstore.diagnostics.v1.PrefixSize\x12\x15\n\rscan_complete\x18\t \x01(\x08\x12\x17\n\nhas_backup\x18\n \x01(\x08H\x00\x88\x01\x01\x12\x17\n\x0f\x62\x61\x63kup_revision\x18\x0b \x01(\x03\x12\x33\n\x06\x62\x61\x63kup\x18\x0c \x01(\x0b\x32#.kvstore.diagnostics.v1.BackupCheck\x12,\n\x05space\x18\r \x01(\x0b\x32\x1d.kvstore.diagnostics.v1.Space\x1a,\n\nFlagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\r\n\x0b_has_backup\"k\n\x05Space\x12\x12\n\nlive_bytes\x18\x01 \x01(\x04\x12\x15\n\rhistory_bytes\x18\x02 \x01(\x04\x12\x18\n\x10history_complete\x18\x03 \x01(\x08\x12\x1d\n\x15service_history_bytes\x18\x04 \x01(\x04\"N\n\x0b\x42\x61\x63kupCheck\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x10\n\x08\x63omplete\x18\x04 \x01(\x08\"Z\n\x0e\x43lientActivity\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x13\n\x0b\x63onnections\x18\x02 \x01(\r\x12\x10\n\x08requests\x18\x03 \x01(\x04\x12\x13\n\x0b\x66rames_sent\x18\x04 \x01(\x04\"f\n\nPrefixSize\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x0c\n\x04keys\x18\x02 \x01(\x04\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\x12\x15\n\rhistory_bytes\x18\x04 \x01(\x04\x12\x0f\n\x07writers\x18\x05 \x03(\t2f\n\x0b\x44iagnostics\x12W\n\x06Report\x12%.kvstore.diagnostics.v1.ReportRequest\x1a&.kvstore.diagnostics.v1.ReportResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x11\x64iagnostics.proto\x12\x16kvstore.diagnostics.v1\"W\n\rReportRequest\x12\x0f\n\x07metrics\x18\x01 \x01(\x08\x12\x11\n\tsample_ms\x18\x02 \x01(\r\x12\x0f\n\x07scan_ms\x18\x03 \x01(\r\x12\x11\n\tbackup_ms\x18\x04 \x01(\r\"\x94\x04\n\x0eReportResponse\x12\x0f\n\x07time_ms\x18\x01 \x01(\x03\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x10\n\x08platform\x18\x03 \x01(\t\x12\x14\n\x0c\x61uth_enabled\x18\x04 \x01(\x08\x12@\n\x05\x66lags\x18\x05 \x03(\x0b\x32\x31.kvstore.diagnostics.v1.ReportResponse.FlagsEntry\x12\x0f\n\x07metrics\x18\x06 \x01(\t\x12\x37\n\x07\x63lients\x18\x07 \x03(\x0b\x32&.kvstore.diagnostics.v1.ClientActivity\x12\x34\n\x08prefixes\x18\x08 \x03(\x0b\x32\".kvstore.diagnostics.v1.PrefixSize\x12\x15\n\rscan_complete\x18\t \x01(\x08\x12\x17\n\nhas_backup\x18\n \x01(\x08H\x00\x88\x01\x01\x12\x17\n\x0f\x62\x61\x63kup_revision\x18\x0b \x01(\x03\x12\x33\n\x06\x62\x61\x63kup\x18\x0c \x01(\x0b\x32#.kvstore.diagnostics.v1.BackupCheck\x12,\n\x05space\x18\r \x01(\x0b\x32\x1d.kvstore.diagnostics.v1.Space\x12\r\n\x05\x62uild\x18\x0e \x01(\t\x1a,\n\nFlagsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\r\n\x0b_has_backup\"k\n\x05Space\x12\x12\n\nlive_bytes\x18\x01 \x01(\x04\x12\x15\n\rhistory_bytes\x18\x02 \x01(\x04\x12\x18\n\x10history_complete\x18\x03 \x01(\x08\x12\x1d\n\x15service_history_bytes\x18\x04 \x01(\x04\"N\n\x0b\x42\x61\x63kupCheck\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x10\n\x08\x63omplete\x18\x04 \x01(\x08\"Z\n\x0e\x43lientActivity\x12\x0c\n\x04host\x18\x01 \x01(\t\x12\x13\n\x0b\x63onnections\x18\x02 \x01(\r\x12\x10\n\x08requests\x18\x03 \x01(\x04\x12\x13\n\x0b\x66rames_sent\x18\x04 \x01(\x04\"f\n\nPrefixSize\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x0c\n\x04keys\x18\x02 \x01(\x04\x12\x12\n\nsize_bytes\x18\x03 \x01(\x04\x12\x15\n\rhistory_bytes\x18\x04 \x01(\x04\x12\x0f\n\x07writers\x18\x05 \x03(\t2f\n\x0b\x44iagnostics\x12W\n\x06Report\x12%.kvstore.diagnostics.v1.ReportRequest\x1a&.kvstore.diagnostics.v1.ReportResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -27,17 +27,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REPORTREQUEST']._serialized_start=45
   _globals['_REPORTREQUEST']._serialized_end=132
   _globals['_REPORTRESPONSE']._serialized_start=135
-  _globals['_REPORTRESPONSE']._serialized_end=652
-  _globals['_REPORTRESPONSE_FLAGSENTRY']._serialized_start=593
-  _globals['_REPORTRESPONSE_FLAGSENTRY']._serialized_end=637
-  _globals['_SPACE']._serialized_start=654
-  _globals['_SPACE']._serialized_end=761
-  _globals['_BACKUPCHECK']._serialized_start=763
-  _globals['_BACKUPCHECK']._serialized_end=841
-  _globals['_CLIENTACTIVITY']._serialized_start=843
-  _globals['_CLIENTACTIVITY']._serialized_end=933
-  _globals['_PREFIXSIZE']._serialized_start=935
-  _globals['_PREFIXSIZE']._serialized_end=1037
-  _globals['_DIAGNOSTICS']._serialized_start=1039
-  _globals['_DIAGNOSTICS']._serialized_end=1141
+  _globals['_REPORTRESPONSE']._serialized_end=667
+  _globals['_REPORTRESPONSE_FLAGSENTRY']._serialized_start=608
+  _globals['_REPORTRESPONSE_FLAGSENTRY']._serialized_end=652
+  _globals['_SPACE']._serialized_start=669
+  _globals['_SPACE']._serialized_end=776
+  _globals['_BACKUPCHECK']._serialized_start=778
+  _globals['_BACKUPCHECK']._serialized_end=856
+  _globals['_CLIENTACTIVITY']._serialized_start=858
+  _globals['_CLIENTACTIVITY']._serialized_end=948
+  _globals['_PREFIXSIZE']._serialized_start=950
+  _globals['_PREFIXSIZE']._serialized_end=1052
+  _globals['_DIAGNOSTICS']._serialized_start=1054
+  _globals['_DIAGNOSTICS']._serialized_end=1156
 # @@protoc_insertion_point(module_scope)

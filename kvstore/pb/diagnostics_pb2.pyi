@@ -19,7 +19,7 @@ class ReportRequest(_message.Message):
     def __init__(self, metrics: _Optional[bool] = ..., sample_ms: _Optional[int] = ..., scan_ms: _Optional[int] = ..., backup_ms: _Optional[int] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
-    __slots__ = ("time_ms", "version", "platform", "auth_enabled", "flags", "metrics", "clients", "prefixes", "scan_complete", "has_backup", "backup_revision", "backup", "space")
+    __slots__ = ("time_ms", "version", "platform", "auth_enabled", "flags", "metrics", "clients", "prefixes", "scan_complete", "has_backup", "backup_revision", "backup", "space", "build")
     class FlagsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -40,6 +40,7 @@ class ReportResponse(_message.Message):
     BACKUP_REVISION_FIELD_NUMBER: _ClassVar[int]
     BACKUP_FIELD_NUMBER: _ClassVar[int]
     SPACE_FIELD_NUMBER: _ClassVar[int]
+    BUILD_FIELD_NUMBER: _ClassVar[int]
     time_ms: int
     version: str
     platform: str
@@ -53,7 +54,8 @@ class ReportResponse(_message.Message):
     backup_revision: int
     backup: BackupCheck
     space: Space
-    def __init__(self, time_ms: _Optional[int] = ..., version: _Optional[str] = ..., platform: _Optional[str] = ..., auth_enabled: _Optional[bool] = ..., flags: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[str] = ..., clients: _Optional[_Iterable[_Union[ClientActivity, _Mapping]]] = ..., prefixes: _Optional[_Iterable[_Union[PrefixSize, _Mapping]]] = ..., scan_complete: _Optional[bool] = ..., has_backup: _Optional[bool] = ..., backup_revision: _Optional[int] = ..., backup: _Optional[_Union[BackupCheck, _Mapping]] = ..., space: _Optional[_Union[Space, _Mapping]] = ...) -> None: ...
+    build: str
+    def __init__(self, time_ms: _Optional[int] = ..., version: _Optional[str] = ..., platform: _Optional[str] = ..., auth_enabled: _Optional[bool] = ..., flags: _Optional[_Mapping[str, str]] = ..., metrics: _Optional[str] = ..., clients: _Optional[_Iterable[_Union[ClientActivity, _Mapping]]] = ..., prefixes: _Optional[_Iterable[_Union[PrefixSize, _Mapping]]] = ..., scan_complete: _Optional[bool] = ..., has_backup: _Optional[bool] = ..., backup_revision: _Optional[int] = ..., backup: _Optional[_Union[BackupCheck, _Mapping]] = ..., space: _Optional[_Union[Space, _Mapping]] = ..., build: _Optional[str] = ...) -> None: ...
 
 class Space(_message.Message):
     __slots__ = ("live_bytes", "history_bytes", "history_complete", "service_history_bytes")

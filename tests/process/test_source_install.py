@@ -1,4 +1,4 @@
-"""Tests what a user sees when pip builds kvstore from source."""
+"""Tests how pip compiles kvstore from source."""
 
 from __future__ import annotations
 
@@ -70,13 +70,18 @@ def running_in_group(group):
     return found
 
 
-def test_pip_shows_the_cost_of_compiling_and_ctrl_c_stops_the_build(source):
+def test_ctrl_c_stops_the_compilation(source):
     arguments = ["wheel", "--no-build-isolation", "--no-deps", "--no-index", "--no-cache-dir", "."]
     terminal, device = pty.openpty()
     pip = subprocess.Popen(
         [sys.executable, "-c", PIP_AT_A_TERMINAL, *arguments],
         cwd=source,
-        env={"PATH": os.environ["PATH"], "TMPDIR": str(source), "CC": str(source / "cc")},
+        env={
+            "PATH": os.environ["PATH"],
+            "TMPDIR": str(source),
+            "CC": str(source / "cc"),
+            "KVSTORE_COMPILE": "1",
+        },
         stdin=device,
         stdout=device,
         stderr=device,
@@ -92,12 +97,9 @@ def test_pip_shows_the_cost_of_compiling_and_ctrl_c_stops_the_build(source):
 
     try:
         until(is_compiling, "the compiler starts", timeout_s=60)
-        for text in (b"seven minutes", b"20 to 40% more", b"KVSTORE_COMPILE=0"):
-            assert text in screen
         os.write(terminal, b"\x03")
         until(lambda: not running_in_group(pip.pid), "pip, the backend and the compiler exit")
         assert pip.wait() != 0
-        assert not list(source.rglob("why_plain.txt")), "the build fell back to pure Python"
     finally:
         with suppress(ProcessLookupError):
             os.killpg(pip.pid, signal.SIGKILL)

@@ -1,5 +1,4 @@
-"""Tests for the build: pinned dependencies, the pure Python fallback and the package
-description."""
+"""Tests for the build: pinned dependencies, when it compiles, and the package description."""
 
 from __future__ import annotations
 
@@ -37,15 +36,12 @@ def backend(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> ModuleType:
     module = load("scripts/build_backend.py")
     (tmp_path / "Python.h").touch()
     monkeypatch.setenv("KVSTORE_COMPILE", "1")
-    monkeypatch.setenv("KVSTORE_PLAIN_BECAUSE", "")
     monkeypatch.setenv("CC", f"{sys.executable} -pthread")
     monkeypatch.setattr(module.sysconfig, "get_path", lambda _: str(tmp_path))
-    monkeypatch.setattr(module.platform, "machine", lambda: "x86_64")
     return module
 
 
 def test_build_dependencies_are_pinned(backend: ModuleType) -> None:
-    assert backend.why_plain() == ""
     pins = backend.get_requires_for_build_wheel()
     assert all(re.fullmatch(r"[\w-]+==[\d.]+", pin) for pin in pins)
     assert {"mypy", "types-protobuf"} <= {pin.partition("==")[0] for pin in pins}
@@ -73,24 +69,21 @@ def test_all_locked_requirements_have_hashes() -> None:
             assert entry.startswith(("#", "-r ")) or "--hash=sha256:" in entry, entry
 
 
-def test_pure_python_build_reports_the_reason(
-    backend: ModuleType, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_compiling_without_its_tools_is_an_error(backend, monkeypatch, tmp_path):
     (tmp_path / "Python.h").unlink()
-    assert backend.why_plain() == "Python's headers were not found"
+    with pytest.raises(SystemExit, match="install Python's headers, or unset KVSTORE_COMPILE"):
+        backend.get_requires_for_build_wheel()
     monkeypatch.setenv("CC", "no-such-compiler -pthread")
-    assert backend.why_plain() == "no C compiler was found"
-    monkeypatch.setattr(backend.platform, "machine", lambda: "s390x")
-    assert backend.why_plain() == "this platform or Python version is not supported by the compiler"
-    monkeypatch.setenv("KVSTORE_COMPILE", "0")
-    assert backend.why_plain() == "built with KVSTORE_COMPILE=0"
-    assert backend.get_requires_for_build_wheel() == []
+    with pytest.raises(SystemExit, match="cannot find the C compiler no-such-compiler: install"):
+        backend.get_requires_for_build_wheel()
 
-    assert build_id() in version_text()
-    monkeypatch.setattr(kvstore, "__file__", str(tmp_path / "__init__.py"))
-    assert "(" not in version_text()
-    (tmp_path / "why_plain.txt").write_text("no C compiler was found\n")
-    assert re.search(r"^Build: \w+ \(no C compiler was found\)$", version_text(), re.M)
+
+def test_pure_python_needs_no_compiler(backend, monkeypatch):
+    monkeypatch.setenv("CC", "no-such-compiler")
+    monkeypatch.setenv("KVSTORE_COMPILE", "0")
+    assert backend.get_requires_for_build_wheel() == []
+    monkeypatch.delenv("KVSTORE_COMPILE")
+    assert backend.get_requires_for_build_wheel() == []
 
 
 @pytest.mark.parametrize("value", ["false", "yes", "2"])
@@ -103,8 +96,8 @@ def test_invalid_compile_variable_is_an_error(backend, monkeypatch, tmp_path, va
 
 
 @pytest.mark.slow
-def test_compiler_failure_falls_back_to_pure_python(tmp_path: Path) -> None:
-    """Runs the real backend with a C compiler that always fails."""
+def test_the_default_wheel_is_pure_python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("KVSTORE_COMPILE", raising=False)
     source = tmp_path / "source"
     listed = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True)
     if listed.returncode != 0:
@@ -116,16 +109,12 @@ def test_compiler_failure_falls_back_to_pure_python(tmp_path: Path) -> None:
     subprocess.run(
         [sys.executable, "-c", f"import build_backend as b; b.build_wheel({str(tmp_path)!r})"],
         cwd=source,
-        env={**os.environ, "PYTHONPATH": "scripts", "KVSTORE_COMPILE": "1", "CC": "false"},
+        env={**os.environ, "PYTHONPATH": "scripts"},
         check=True,
     )
-    assert list(source.glob("build/c/*.c")), "the build failed before it reached the C compiler"
     (wheel,) = tmp_path.glob("*.whl")
     assert wheel.name.endswith("-py3-none-any.whl")
     with zipfile.ZipFile(wheel) as packed:
-        assert (
-            packed.read("kvstore/why_plain.txt") == b"compiling failed; pip install -v shows why\n"
-        )
         tops = {name.partition("/")[0] for name in packed.namelist()}
         assert tops == {"kvstore", "raft", f"kvstore-{kvstore.__version__}.dist-info"}
         assert not [name for name in packed.namelist() if name.endswith((".c", ".so", ".h"))]
@@ -140,6 +129,7 @@ def test_the_build_id_depends_only_on_the_sources(tmp_path, monkeypatch):
         return build_id.__wrapped__()
 
     sources = {"kvstore/store/a.py": "a = 1", "raft/b.py": "b = 1"}
+    assert build_id() in version_text()
     original = identify("checkout", sources)
     assert identify("installed", {**sources, "raft/b.so": "x", "other/c.py": "c"}) == original
     for name in sources:

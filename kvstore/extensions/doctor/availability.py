@@ -116,6 +116,17 @@ def versions(cluster: ClusterObservation) -> Findings:
         yield Finding("info", "", summary)
 
 
+def builds(cluster: ClusterObservation) -> Findings:
+    """Mentions the faster build if members run as pure Python."""
+    if names := [each.name for each in cluster.responding if each.build == "source"]:
+        yield Finding(
+            "info",
+            "",
+            f"pure Python on {', '.join(names)}; the compiled build is faster: use a release, "
+            "or install with KVSTORE_COMPILE=1",
+        )
+
+
 def links(cluster: ClusterObservation) -> Findings:
     """Reports slow and missing connections between members that respond."""
     for member in cluster.responding:

@@ -51,6 +51,7 @@ _PARTS: Final[Sequence[tuple[str, Check]]] = (
     ("quorum", Check(availability.quorum, cluster_wide=True)),
     ("quorum", Check(storage.revisions)),
     ("versions", Check(availability.versions)),
+    ("versions", Check(availability.builds)),
     ("disks", Check(storage.disks)),
     ("links", Check(availability.links)),
     ("clocks", Check(availability.clocks)),

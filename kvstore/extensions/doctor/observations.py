@@ -109,6 +109,8 @@ class MemberObservation:
     """Whether the member implements the RPC."""
     release: str = ""
     platform: str = ""
+    build: str = ""
+    """`compiled`, or `source` for pure Python."""
     flags: dict[str, str] | None = None
     clock_offset_s: float | None = None
     """How far the member's clock is ahead of this host's."""

@@ -202,6 +202,7 @@ class Probe:
         member.clock_error_s, member.clock_offset_s = min(readings)
         member.has_diagnostics = True
         member.release, member.platform = report.version, report.platform
+        member.build = report.build
         member.flags, member.auth_enabled = dict(sorted(report.flags.items())), report.auth_enabled
         if not member.metrics:
             report = self._call(diagnostics_pb2.ReportRequest(metrics=True))

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvstore.base.audit_events import AuditRules, service_rules
-from kvstore.base.versions import build_id
+from kvstore.base.versions import build, build_id
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.doctor.prefix_sizes import PrefixSizes
 from kvstore.frontends.grpc.interface import Call, GrpcService, Interceptors, MethodTable, rpc
@@ -49,6 +49,7 @@ class DiagnosticsService(GrpcService):
         response = pb.ReportResponse(
             time_ms=self._node.wall_ms(),
             version=build_id(),
+            build=build(),
             platform=f"Python {platform.python_version()} {platform.system()} {platform.machine()}",
             auth_enabled=self._interceptors.authenticator.auth.enabled,
             flags=self.flags,

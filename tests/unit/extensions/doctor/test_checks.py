@@ -201,6 +201,14 @@ def test_compaction_status_agrees_with_its_text(
     assert ("--auto-compaction-retention" in text) == has_remedy
 
 
+def test_the_faster_build_is_mentioned_without_a_warning() -> None:
+    builds = {"a": "compiled", "b": "source", "c": ""}
+    members = [member(name, release="1", build=build) for name, build in builds.items()]
+    findings = run_checks(ClusterObservation(0, members, has_member_list=True))["versions"]
+    assert status_of(findings) == "ok"
+    assert findings[-1].message.startswith("pure Python on b; the compiled build is faster")
+
+
 def test_version_skew() -> None:
     earlier = member("b", "kvstore_leases 0", has_diagnostics=False)
     assert status("versions", member(release="1"), earlier) == "warning"
