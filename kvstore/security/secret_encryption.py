@@ -19,7 +19,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from kvstore.base.atomic_files import file_stamp
-from kvstore.base.parsing.text_files import decode
+from kvstore.base.parsing.text_files import EncodingError, decode
 from kvstore.security.pem_files import BadFileError, key_warning, read_file
 
 _LOG = logging.getLogger(__name__)
@@ -119,7 +119,10 @@ class SecretCipher:
 def read_keys(path: str, flag: str) -> list[bytes]:
     """Returns the keys in a file with one base64 key per line. Raises BadFileError."""
     keys: list[bytes] = []
-    text = decode(read_file(path, flag), "replace")  # comments may have any encoding
+    try:
+        text = decode(read_file(path, flag))
+    except EncodingError as error:
+        raise BadFileError(f"--{flag}: {path}: {error}") from None
     for number, line in enumerate(text.encode().splitlines(), 1):
         encoded = line.partition(b"#")[0].strip()
         if not encoded:

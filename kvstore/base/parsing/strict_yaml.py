@@ -1,7 +1,7 @@
 """A strict reader for handwritten YAML and JSON that reports the line and field of every error.
 
 Scalars keep their source text (`1.10`, `007`, `on`), and the caller chooses their type. Duplicate
-keys are errors. The encoding is detected from the byte order mark.
+keys are errors. Files must be UTF-8.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 
 import yaml
 
-from kvstore.base.parsing.text_files import decode
+from kvstore.base.parsing.text_files import EncodingError, decode
 
 _TAG = "tag:yaml.org,2002:"
 _NUMBER_LENGTH_MAX = 100
@@ -41,19 +41,6 @@ class _Loader(yaml.SafeLoader):
         if self.flow_level >= _BRACKETS_MAX:
             raise DocumentError("the document is nested too deeply")
         super().fetch_flow_collection_start(TokenClass)
-
-
-def decode_text(content: bytes) -> str:
-    """Decodes a file according to its byte order mark, or as UTF-8. Raises DocumentError."""
-    try:
-        return decode(content)
-    except UnicodeDecodeError as error:
-        content, encoding = error.object, error.encoding
-        line = content[: error.start].decode(encoding, "replace").count("\n") + 1
-        raise DocumentError(
-            f"line {line} is not valid {encoding.upper()} (byte 0x{content[error.start]:02x}); "
-            "save the file as UTF-8"
-        ) from None
 
 
 def parse_json(text: str) -> Any:
@@ -125,9 +112,9 @@ def _without_tabs(text: str) -> str:
 def _compose[T](content: bytes, source: str, compose: Callable[[str], T]) -> T:
     text = ""
     try:
-        text = decode_text(content)
+        text = decode(content)
         return compose(text)
-    except DocumentError as error:
+    except (DocumentError, EncodingError) as error:
         raise DocumentError(f"{source}: {error}") from None
     except yaml.MarkedYAMLError as error:
         number = error.problem_mark.line if error.problem_mark else 0

@@ -12,26 +12,23 @@ from pathlib import Path
 from typing import Final
 
 _FILE_BYTES_MAX: Final = 16 << 20
-_BYTE_ORDER_MARKS: Final = (
-    (codecs.BOM_UTF8, "utf-8"),
-    # Must precede UTF-16, whose byte order mark is a prefix of this one.
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
 
 
-def decode(content: bytes, errors: str = "strict") -> str:
-    """Decodes a file according to its byte order mark, or as UTF-8. Raises UnicodeDecodeError."""
-    for mark, encoding in _BYTE_ORDER_MARKS:
-        if content.startswith(mark):
-            return content[len(mark) :].decode(encoding, errors)
-    # Most files start with an ASCII character, so a zero byte indicates UTF-16 even without a byte
-    # order mark.
-    if len(content) % 2 == 0 and content[:2].count(0) == 1:
-        return content.decode("utf-16-be" if content[0] == 0 else "utf-16-le", errors)
-    return content.decode("utf-8", errors)
+class EncodingError(ValueError):
+    """Text is not UTF-8. The message gives the cause, but quotes nothing."""
+
+
+def decode(content: bytes) -> str:
+    """Decodes UTF-8, without its byte order mark if it has one. Raises EncodingError."""
+    try:
+        return content.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+            cause = "UTF-16 is not supported"
+        else:
+            line = error.object.count(b"\n", 0, error.start) + 1
+            cause = f"line {line} is not valid UTF-8"
+        raise EncodingError(f"{cause}; save the file as UTF-8") from None
 
 
 def read_credential(path: Path) -> str:
@@ -64,5 +61,5 @@ def parse_credential(content: bytes, source: str = "standard input") -> str:
         raise ValueError(f"{source} is larger than {_FILE_BYTES_MAX} bytes")
     try:
         return re.sub(r"\r\n?", "\n", decode(content)).rstrip("\n")
-    except UnicodeError:
-        raise ValueError(f"{source} has an invalid encoding; save it as UTF-8") from None
+    except EncodingError as error:
+        raise ValueError(f"{source}: {error}") from None

@@ -58,10 +58,11 @@ def parse_status(text: str) -> Status:
 def from_json(content: bytes, service: str, namespace: str) -> Instance:
     """Parses an instance from a JSON object in the format of `get -w json`."""
     # Imported lazily to keep startup fast for the commands that do not need it.
-    from kvstore.base.parsing.strict_yaml import decode_text, parse_json
+    from kvstore.base.parsing.strict_yaml import parse_json
+    from kvstore.base.parsing.text_files import decode
 
     try:
-        data = parse_json(decode_text(content))
+        data = parse_json(decode(content))
     except ValueError as error:
         raise bad_args(f"invalid instance JSON: {error}") from None
     if not isinstance(data, dict):

@@ -329,7 +329,7 @@ TARGETS = (
         "credential files",
         stateless(parse_credential),
         (ValueError,),
-        lambda: [b"s3cret\r\n", *("pä ss\n".encode(each) for each in ("utf-8-sig", "utf-16"))],
+        lambda: [b"s3cret\r\n", "pä ss\n".encode("utf-8-sig")],
         (b"\xff\xfe", b"\xfe\xff", b"\0\0\xfe\xff", b"\0\xd8", b"\r", b"\n"),
     ),
     Target(

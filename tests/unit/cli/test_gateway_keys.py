@@ -85,7 +85,7 @@ def test_existing_key_is_imported(member: MemberThread, tmp_path: Path) -> None:
     lines(member, "gateway plan set old --per-day 5")
     key = "9f!" + "k" * 20
     file = tmp_path / "with spaces.key"
-    file.write_bytes(codecs.BOM_UTF16_LE + f"{key}\r\n".encode("utf-16-le"))  # PowerShell's >
+    file.write_bytes(codecs.BOM_UTF8 + f"{key}\r\n".encode())  # as Windows editors save it
     create = "gateway key create {} --plan old --key-from {}".format
     assert lines(member, create("dora", f"'{file}'")) == ["Imported the key of dora with plan old"]
     stored = lines(member, "get /kvstore/gateway/clients/dora --print-value-only")[0]

@@ -146,7 +146,7 @@ def test_lines_after_the_new_password_are_ignored_with_a_warning(sent, rest):
 @pytest.mark.parametrize(
     ("flags", "typed", "password"),
     [
-        (["--interactive=false"], "pässword\r\n".encode("utf-16"), "pässword"),
+        (["--interactive=false"], "pässword\r\n".encode("utf-8-sig"), "pässword"),
         ([], "\ufefftwo words\r\n".encode() * 2, "two words"),
     ],
 )

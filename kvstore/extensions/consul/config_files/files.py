@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvstore.agent.interface import ConfigError, limits
-from kvstore.base.parsing.strict_yaml import decode_text
+from kvstore.base.parsing.text_files import decode
 from kvstore.extensions.consul.hcl import parse_hcl
 
 _SUFFIXES: Final = (".json", ".hcl")
@@ -121,7 +121,7 @@ def _parse(content: bytes, source: str, replaced: list[str]) -> dict[str, Any]:
 
     if len(content) > limits.FILE_BYTES_MAX:
         raise ValueError(f"the file is larger than {limits.FILE_BYTES_MAX} bytes")
-    text = decode_text(content)
+    text = decode(content)
     if not text.strip():
         return {}
     is_json = source.endswith(".json")

@@ -9,7 +9,6 @@ import pytest
 from kvstore.base.parsing.strict_yaml import (
     DocumentError,
     SourceNode,
-    decode_text,
     node_from_json,
     parse_json,
     parse_yaml,
@@ -25,21 +24,8 @@ def document(text: str) -> SourceNode:
     return found
 
 
-@pytest.mark.parametrize(
-    "content",
-    [
-        TEXT.encode(),
-        codecs.BOM_UTF8 + TEXT.encode(),
-        codecs.BOM_UTF16_LE + TEXT.encode("utf-16-le"),
-        codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
-        codecs.BOM_UTF32_LE + TEXT.encode("utf-32-le"),
-        codecs.BOM_UTF32_BE + TEXT.encode("utf-32-be"),
-        TEXT.encode("utf-16-le"),
-        TEXT.encode("utf-16-be"),
-    ],
-)
-def test_encoding_is_detected(content: bytes) -> None:
-    assert decode_text(content) == TEXT
+@pytest.mark.parametrize("content", [TEXT.encode(), codecs.BOM_UTF8 + TEXT.encode()])
+def test_byte_order_mark_is_optional(content: bytes) -> None:
     place = parse_yaml(content, "x.yaml")
     assert place is not None
     assert place.pairs()["name"].text() == "Zoë"
@@ -48,10 +34,11 @@ def test_encoding_is_detected(content: bytes) -> None:
 @pytest.mark.parametrize(
     ("content", "said"),
     [
-        (TEXT.encode("latin-1"), "x.yaml: line 1 is not valid UTF-8 (byte 0xeb)"),
-        (b"a: 1\nb: \x80\n", "x.yaml: line 2 is not valid UTF-8 (byte 0x80)"),
+        (TEXT.encode("latin-1"), "x.yaml: line 1 is not valid UTF-8"),
+        (codecs.BOM_UTF8 + b"a: 1\n\x80: 2\n", "x.yaml: line 2 is not valid UTF-8"),
         ("a:\xa01\nb: 2".encode(), "not allowed here; there is a no-break space"),
-        (codecs.BOM_UTF16_LE + b"a\0:", "x.yaml: line 1 is not valid UTF-16-LE"),
+        (TEXT.encode("utf-16"), "x.yaml: UTF-16 is not supported; save the file as UTF-8"),
+        ("a: 1".encode("utf-16-le"), "x.yaml"),
     ],
 )
 def test_invalid_encoding_is_rejected(content: bytes, said: str) -> None:

@@ -10,11 +10,12 @@ from kvstore.client.logins import Login
 from kvstore.extensions.consul.federation.credentials import load_token
 from kvstore.extensions.mesh.cli.gateway.key import _read_key
 from kvstore.extensions.zookeeper.importer.options import _read_digests
+from kvstore.security.pem_files import BadFileError
 from kvstore.security.secret_encryption import read_keys
 from kvstore.server import root_password
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["", "\n", "\r\n", "\r", "\r\n\r\n"])
 def test_files_as_editors_save_them(tmp_path, encoding, end):
     def saved(text):
@@ -33,7 +34,9 @@ def test_files_as_editors_save_them(tmp_path, encoding, end):
     assert read_keys(str(saved(base64.b64encode(bytes(32)).decode())), "flag") == [bytes(32)]
 
 
-@pytest.mark.parametrize("password", ["wrapped\nbase64==", "\nfirst", "a\n\nb\n ", " ", "a\x1bb"])
+@pytest.mark.parametrize(
+    "password", ["wrapped\nbase64==", "\nfirst", "a\n\nb\n ", " ", "a\x1bb", "a\0b"]
+)
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_a_password_file_can_hold_any_password(tmp_path, password, newline):
     (tmp_path / "file").write_text(f"{password}\n", newline=newline)
@@ -54,11 +57,19 @@ def test_a_new_root_password_is_one_line(tmp_path):
         (b"\xef\xbb\xbf\r\n", "is empty"),
         (b"s3cret\nother\n", "one line of printable ASCII"),
         (b"s3cret\0", "one line of printable ASCII"),
-        (b"s3cret\xe9\n", "save it as UTF-8"),
+        (b"s3cret\xe9\n", "line 1 is not valid UTF-8; save the file as UTF-8"),
+        ("s3cret".encode("utf-16"), "UTF-16 is not supported; save the file as UTF-8"),
+        ("\ufeffs3cret".encode("utf-16-be"), "UTF-16 is not supported"),
     ],
 )
 def test_errors_name_the_file_but_not_its_content(tmp_path, content, problem):
     (tmp_path / "file").write_bytes(content)
-    with pytest.raises(ValueError, match=f"file .*{problem}") as caught:
+    with pytest.raises(ValueError, match=f"file:? .*{problem}") as caught:
         read_token(tmp_path / "file")
     assert "s3cret" not in str(caught.value).replace(str(tmp_path), "")
+
+
+def test_an_encryption_key_file_in_utf_16_is_rejected(tmp_path):
+    (tmp_path / "file").write_text(base64.b64encode(bytes(32)).decode(), "utf-16")
+    with pytest.raises(BadFileError, match=r"--flag: .*file: UTF-16 is not supported"):
+        read_keys(str(tmp_path / "file"), "flag")

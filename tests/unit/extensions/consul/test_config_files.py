@@ -21,7 +21,7 @@ def load(directory, **files):
     return services_of(found, "10.0.0.1"), found.warnings
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_json_and_hcl_as_editors_save_them_give_the_same_service(tmp_path, encoding):
     clean, _ = load(tmp_path, a_hcl=WEB)
     assert load(tmp_path, a_hcl=WEB.replace("\n", "\r\n").encode(encoding))[0] == clean

@@ -25,9 +25,9 @@ def test_jaas_file_may_come_from_windows(tmp_path: Path) -> None:
     flags = LISTEN, f"--zookeeper-jaas-file={path}", "--zookeeper-sasl-super-users=zoë,ann"
     assert PASSWORDS["ann"] not in repr(config(*flags))
     path.write_text(SERVER_JAAS, "utf-16")
-    assert PASSWORDS["ann"] not in repr(config(*flags))
+    assert "UTF-16 is not supported" in error_message(*flags)
     path.write_bytes(SERVER_JAAS.encode() + b"// \xe9")
-    assert "save it as UTF-8" in error_message(*flags)
+    assert "save the file as UTF-8" in error_message(*flags)
 
 
 @pytest.mark.parametrize(

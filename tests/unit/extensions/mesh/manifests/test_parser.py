@@ -278,7 +278,6 @@ spec: {mtls: {mode: PERMISSIVE}}
     [
         FILE.encode(),
         codecs.BOM_UTF8 + FILE.encode(),
-        codecs.BOM_UTF16_LE + FILE.encode("utf-16-le"),
     ],
 )
 def test_file_with_several_resources(content: bytes) -> None:
@@ -410,7 +409,7 @@ def test_yaml_alias_expansion_is_limited(limit: int, monkeypatch: pytest.MonkeyP
 
 def test_invalid_encoding_is_reported() -> None:
     (problem,) = read(b"a: \xff\n", "f").problems
-    assert str(problem) == "f: line 1 is not valid UTF-8 (byte 0xff); save the file as UTF-8"
+    assert str(problem) == "f: line 1 is not valid UTF-8; save the file as UTF-8"
 
 
 # ---- storage ------------------------------------------------------------------------------------
