@@ -101,7 +101,7 @@ async def test_wrong_types_are_rejected(tmp_path: Path) -> None:
 
 @on_loop
 async def test_valid_values_are_returned(tmp_path: Path) -> None:
-    config = {"a": [1.5, None, {"b": 2**64}], "protocol": "http"}
+    config = {"a": [1.5, None, {"b": 2**64 - 1}], "protocol": "http"}
     proxy = {
         "Config": config,
         "Expose": {"Checks": True, "Paths": [{"Path": "/", "ListenerPort": 1}]},
