@@ -114,9 +114,9 @@ def test_dependencies_match_those_of_the_server() -> None:
 
 def test_generated_code_accepts_the_oldest_protobuf() -> None:
     """TensorFlow 2.19 and Streamlit 1.44 need protobuf 5, which newer generated code rejects."""
-    assert "5.26.1" in REQUIRED["protobuf"]
+    assert "5.27" in REQUIRED["protobuf"]
     for path in (ROOT / "kvstore" / "pb").glob("*_pb2.py"):
-        assert "google.protobuf" not in path.read_text(), path.name
+        assert "runtime_version" not in path.read_text(), path.name
         descriptor = importlib.import_module(f"kvstore.pb.{path.stem}").DESCRIPTOR
         assert FileDescriptorProto.FromString(descriptor.serialized_pb).syntax == "proto3"
 
