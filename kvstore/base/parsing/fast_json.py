@@ -1,4 +1,4 @@
-"""Parses JSON with orjson, in a third of the standard library's time.
+"""Parses JSON with orjson, in half of the standard library's time.
 
 Equal keys share one string across calls, through a cache of fixed size. Values are not cached.
 """
