@@ -11,13 +11,11 @@ import http.client
 import re
 import socket
 import sys
-import traceback
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from enum import Enum
-from types import FrameType
 from typing import Any
 
 import grpc
@@ -39,6 +37,7 @@ __all__ = (
     "ignore_handled_exception",
     "is_from_other_request",
     "judge",
+    "may_follow_redirect",
     "status_of",
     "timed_out",
 )
@@ -74,30 +73,14 @@ UNAVAILABLE_STATUSES = frozenset({502, 503, 504})
 """The HTTP statuses that say more about the instance than about the request."""
 
 
-_NO_CONNECTION = frozenset(
-    {errno.ECONNREFUSED, errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN}
-)
+_UNREACHABLE = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH, errno.EHOSTDOWN, errno.ENETDOWN})
+"""An established connection that times out reports these too, so the request may have been sent."""
 _INSTANCE_CODES = frozenset(
     {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNKNOWN, Code.DATA_LOSS}
 )
 _REJECTED_LOCALLY = (NoInstanceError, CircuitOpenError, BulkheadFullError, RateLimitedError)
 _NEVER_CALLED = (*_REJECTED_LOCALLY, ConnectError, socket.gaierror)
-_REDIRECT_VARIABLES = {
-    ("aiohttp", "_request"): "history",
-    ("httpx", "_send_handling_redirects"): "history",
-    ("requests", "resolve_redirects"): "url",
-    ("urllib", "http_error_302"): "newurl",
-    ("urllib3", "urlopen"): "redirect_location",
-}
-"""The functions that follow redirects, each with a variable that is set after the first one.
-
-The address in an exception is no evidence: a redirect can lead to the same instance, and a callback
-can reach its instance under another name or port.
-"""
-_SOCKET_PACKAGES = frozenset(
-    {"aiohttp", "anyio", "asyncio", "gevent", "http", "httpcore", "socket", "ssl"}
-)
-"""Packages that connect only in functions with "connect" in their name."""
+_REDIRECTING_PACKAGES = frozenset({"aiohttp", "httpx", "requests", "urllib", "urllib3"})
 _INTERRUPTED = (
     ConnectionError,
     TimeoutError,
@@ -158,15 +141,17 @@ def judge(error: BaseException) -> Failure:
     for each in _chain(error):
         if isinstance(each, _NEVER_CALLED):
             return Failure.NOT_SENT
-        if isinstance(each, OSError) and each.errno in _NO_CONNECTION:
-            return Failure.INSTANCE if _was_connected(each) else Failure.NOT_SENT
+        if isinstance(each, OSError) and each.errno == errno.ECONNREFUSED:
+            return Failure.NOT_SENT
+        if isinstance(each, OSError) and each.errno in _UNREACHABLE:
+            return Failure.INSTANCE
         if isinstance(each, _INTERRUPTED):
             failure = Failure.INSTANCE
     return failure
 
 
 def is_from_other_request(error: BaseException, instance: Instance) -> bool:
-    """Returns whether a failure to send belongs to a redirect or a nested call.
+    """Returns whether a failure to send belongs to a nested call.
 
     The request to `instance` may then have been executed.
     """
@@ -178,26 +163,19 @@ def is_from_other_request(error: BaseException, instance: Instance) -> bool:
             return True
         if isinstance(each, ConnectError) and each.endpoint:  # raised by a kvstore client
             return each.endpoint.rpartition(":")[2] not in ports
-        for frame, _ in traceback.walk_tb(each.__traceback__):
-            variable = _REDIRECT_VARIABLES.get(_function_of(frame))
-            if variable and frame.f_locals.get(variable):
-                return True
     return False
 
 
-def _was_connected(error: OSError) -> bool:
-    """Returns whether a library raised the error while it was reading or writing.
+def may_follow_redirect(error: BaseException) -> bool:
+    """Returns whether an HTTP library may have failed to connect after an instance's redirect.
 
-    An established connection that times out reports the last ICMP error, such as EHOSTUNREACH.
+    Their exceptions do not tell, and the address is no evidence, because a redirect can lead to the
+    same instance. The transports in `kvstore.integrations` see each redirect as a new request.
     """
-    functions = [_function_of(frame) for frame, _ in traceback.walk_tb(error.__traceback__)]
-    package, name = functions[-1] if functions else ("", "")
-    return package in _SOCKET_PACKAGES and "connect" not in name
-
-
-def _function_of(frame: FrameType) -> tuple[str, str]:
-    """Returns the top-level package and the name of a frame's function."""
-    return frame.f_globals.get("__name__", "").partition(".")[0], frame.f_code.co_name
+    if isinstance(error, ClassifiedError | ConnectError):
+        return False
+    packages = (type(each).__module__.partition(".")[0] for each in _chain(error))
+    return not _REDIRECTING_PACKAGES.isdisjoint(packages)
 
 
 def status_of(error: Any) -> int | None:

@@ -24,6 +24,7 @@ from kvstore.client.registry.failures import (
     Failure,
     is_from_other_request,
     judge,
+    may_follow_redirect,
     status_of,
     timed_out,
 )
@@ -468,7 +469,8 @@ class CallPlan:
         failure, instance = options.judge(error), self._instance
         if failure is Failure.NOT_SENT and instance and is_from_other_request(error, instance):
             failure = Failure.INSTANCE
-        if failure is Failure.CALLER or (failure is Failure.INSTANCE and not self._idempotent):
+        may_have_run = failure is Failure.INSTANCE or may_follow_redirect(error)
+        if failure is Failure.CALLER or (may_have_run and not self._idempotent):
             return None
         self._sends += failure is Failure.INSTANCE
         unresponsive = self._resolver._liveness.unresponsive()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import http.client
 import http.server
 import socket
 import threading
@@ -60,7 +61,9 @@ def redirecting_port() -> Iterator[int]:
         server.shutdown()
 
 
-def count_attempts(client: Client, port: int, work: Callable[[Instance], Any]) -> int:
+def count_attempts(
+    client: Client, port: int, work: Callable[[Instance], Any], *, idempotent: bool = False
+) -> int:
     """Calls a service with three instances, on which `work` must fail."""
     for name in "abc":
         instance = Instance(service="s", id=name, address="127.0.0.1", ports={"http": port})
@@ -83,7 +86,7 @@ def count_attempts(client: Client, port: int, work: Callable[[Instance], Any]) -
             )
         ),
     ):
-        resolver.call(attempt, retry=RetryPolicy(attempts=3))
+        resolver.call(attempt, idempotent=idempotent, retry=RetryPolicy(attempts=3))
     return len(attempts)
 
 
@@ -95,16 +98,26 @@ def test_failed_redirect_is_not_retried(
 
 
 @pytest.mark.parametrize("library", POSTS)
-def test_refused_request_is_retried(client: Client, library: str) -> None:
-    assert count_attempts(client, free_ports(1)[0], lambda i: POSTS[library](i.url("/"))) == 3
+def test_refused_idempotent_request_is_retried(client: Client, library: str) -> None:
+    (port,) = free_ports(1)
+    assert count_attempts(client, port, lambda i: POSTS[library](i.url("/")), idempotent=True) == 3
 
 
-@pytest.mark.parametrize("library", POSTS)
-def test_refused_request_to_another_port_of_the_instance_is_retried(
-    client: Client, library: str
-) -> None:
-    url = f"http://127.0.0.1:{free_ports(1)[0]}/"
-    assert count_attempts(client, 1, lambda _: POSTS[library](url)) == 3
+def test_refused_request_is_retried_if_the_library_follows_no_redirects(client: Client) -> None:
+    def post(instance: Instance) -> None:
+        http.client.HTTPConnection(instance.target_of("http"), timeout=30).request("POST", "/")
+
+    assert count_attempts(client, free_ports(1)[0], post) == 3
+
+
+def test_callback_can_declare_that_a_request_was_not_sent(client: Client) -> None:
+    def post(instance: Instance) -> None:
+        try:
+            httpx.post(instance.url("/"), follow_redirects=False, verify=False)
+        except httpx.ConnectError as error:
+            raise ConnectError(str(error)) from error
+
+    assert count_attempts(client, free_ports(1)[0], post) == 3
 
 
 @pytest.mark.parametrize("library", POSTS)
@@ -122,18 +135,7 @@ def test_failed_redirect_to_the_instance_is_not_retried(client: Client, library:
 
 
 def test_unreachable_host_on_an_established_connection_is_not_retried(client: Client) -> None:
-    class Unreachable(socket.socket):
-        recv_into = Mock(side_effect=OSError(errno.EHOSTUNREACH, "no route to host"))
-
-    def read(_instance: Instance) -> None:
-        with Unreachable() as connection, connection.makefile("rb") as response:
-            try:
-                response.read()
-            except OSError as error:
-                # The real method is written in C and has no frame.
-                error.__traceback__.tb_next.tb_next = None
-                raise
-
+    read = Mock(side_effect=OSError(errno.EHOSTUNREACH, "no route to host"))
     assert count_attempts(client, 1, read) == 1
 
 
@@ -148,7 +150,10 @@ def test_connect_error_of_a_client_is_retried_only_for_the_instance(
 def test_failed_nested_call_is_not_retried(client: Client) -> None:
     def nested(_instance: Instance) -> None:
         with client.registry.resolver("s") as resolver:
-            resolver.call(lambda i: POSTS["urllib"](i.url("/")), retry=RetryPolicy(attempts=1))
+            resolver.call(
+                lambda i: socket.create_connection((i.address, i.ports["http"])),
+                retry=RetryPolicy(attempts=1),
+            )
 
     assert count_attempts(client, free_ports(1)[0], nested) == 1
 

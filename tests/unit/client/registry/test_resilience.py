@@ -221,7 +221,8 @@ def http_error(status: int) -> urllib.error.HTTPError:
     [
         (ConnectionRefusedError(errno.ECONNREFUSED, ""), Failure.NOT_SENT),
         (urllib.error.URLError(ConnectionRefusedError(errno.ECONNREFUSED, "")), Failure.NOT_SENT),
-        (chained(chained(OSError(errno.EHOSTUNREACH, ""))), Failure.NOT_SENT),
+        (chained(chained(OSError(errno.ECONNREFUSED, ""))), Failure.NOT_SENT),
+        (chained(chained(OSError(errno.EHOSTUNREACH, ""))), Failure.INSTANCE),
         (socket.gaierror(-2, "no such host"), Failure.NOT_SENT),
         (NoInstanceError("none"), Failure.NOT_SENT),
         (ConnectError("unreachable"), Failure.NOT_SENT),
