@@ -87,6 +87,10 @@ _OLD_GRPCIO = (
     "a thread was inside gRPC at the fork, which needs grpcio 1.80; upgrade grpcio, close every "
     f"AsyncClient and grpc.aio channel before forking, {_SPAWN}"
 )
+_UNKNOWN_GRPCIO = (
+    "this version of grpcio lacks the private attributes that a fork needs; upgrade kvstore, "
+    f"install an earlier grpcio, {_SPAWN}"
+)
 
 _busy: dict[int, object] = {}
 """The threads that are in `no_fork`, each with a token for its current block."""
@@ -103,6 +107,8 @@ _aio_channels: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictiona
 _locks: weakref.WeakSet[Any] = weakref.WeakSet()
 _started: set[str] = set()
 """The parts of gRPC that channels have started since a fork last waited for them to stop."""
+_unrecognized: set[type] = set()
+"""The classes of grpcio whose private attributes are not the expected ones."""
 _unusable: dict[bool, str] = {}
 """Why this process cannot use gRPC, by whether the client is for asyncio."""
 
@@ -158,6 +164,8 @@ def track_channel[T](channel: T) -> T:
         _channels[id(channel)] = inner
         if not isinstance(inner._channel, _Channel):
             inner._channel = inner._call_state.channel = _Channel(inner._channel)
+    elif type(channel).__module__.startswith("grpc."):
+        _unrecognized.add(type(channel))
     return channel
 
 
@@ -171,6 +179,8 @@ def track_stream[T](call: T) -> T:
     """Makes a child release the lock that a thread holds while `_Stream` delays it."""
     if lock := getattr(getattr(call, "_state", None), "condition", None):
         reset_in_child(lock)
+    elif type(call).__module__ == "grpc._channel":
+        _unrecognized.add(type(call))
     return call
 
 
@@ -397,7 +407,9 @@ class _Fork:
         self.channels_paused = fork_support in _ON or _wait(self._pause_channels)
         if self.channels_paused and not _overdue and _wait(self._pause_calls):
             self.problem = ""
-        in_use = bool(_channels) or self.aio_running
+        if _unrecognized or (fork_support in _ON and _channels and not _fork_state()):
+            self.problem = _UNKNOWN_GRPCIO
+        in_use = bool(_channels or _unrecognized) or self.aio_running
         if fork_support in _OFF:
             if in_use or _engine_running():
                 self.problem = _DISABLED
@@ -599,7 +611,7 @@ def _in_child() -> None:
         _skip_destructors_at_exit()
     # With fork support on, grpcio's hook can deadlock with a stream's write. It then times out, and
     # does not reset this state, so the child's streams would wait forever for the fork to end.
-    if state := getattr(sys.modules.get("grpc._cython.cygrpc"), "_fork_state", None):
+    if state := _fork_state():
         vars(state).update(
             fork_in_progress=False,
             fork_in_progress_condition=threading.Condition(),
@@ -618,6 +630,12 @@ def _in_child() -> None:
             _unusable[False] = _unusable[True] = _OLD_GRPCIO
     _forking.clear()
     _Hook.pid = os.getpid()
+
+
+def _fork_state() -> Any:
+    """Returns the state of grpcio's own fork hooks, or None if it is not the expected one."""
+    state = getattr(sys.modules.get("grpc._cython.cygrpc"), "_fork_state", None)
+    return state if hasattr(state, "active_thread_count") else None
 
 
 def _skip_destructors_at_exit() -> None:
@@ -694,7 +712,9 @@ def _unwrapped(channel: Any) -> Any:
     while channel is not None and not hasattr(channel, "_call_state"):
         channel = getattr(channel, "_channel", None)
     # A later version of grpcio may rename these private attributes.
-    is_known = hasattr(channel, "_channel") and hasattr(channel._call_state, "managed_calls")
+    is_known = hasattr(channel, "_channel") and all(
+        hasattr(channel._call_state, name) for name in ("channel", "managed_calls")
+    )
     return channel if is_known else None
 
 

@@ -775,16 +775,19 @@ def test_python_built_for_an_old_c_library(run: Run) -> None:
     run(OPEN_EVERYTHING + script, first=first)
 
 
-@pytest.mark.parametrize("name", ["_channel", "managed_calls"])
+@pytest.mark.parametrize("name", ["_channel", "_call_state", "managed_calls", "_state"])
 def test_grpcio_renames_a_private_attribute(run: Run, name: str) -> None:
     script = rf"""
 import grpc._channel, inspect, re
 exec(re.sub(r"\.{name}\b", ".renamed", inspect.getsource(grpc._channel)), vars(grpc._channel))
 forks.FORK_WAIT_S = 0.01  # without a tracked channel, the fork waits for gRPC to stop
-with Client(ENDPOINT) as client:
+def child():
+    with raises("lacks the private attributes"):
+        use_client()
+with Client(ENDPOINT) as client, client.watch(NAME) as watch:
+    succeeds(fork(child))
     client.put(NAME, "v")
-    succeeds(fork(int))
-    assert client.get(NAME).version == 1
+    assert next(watch.events()).kv.version == 1
 """
     run(script)
 
