@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import aclosing, closing, contextmanager
+from http.cookiejar import CookieJar, DefaultCookiePolicy
 from typing import Any, Unpack, cast
 
 from kvstore.client import AsyncClient, Client, DeadlineError, UnavailableError
@@ -56,14 +57,14 @@ class ServiceTransport(httpx.BaseTransport):
         # httpx pools connections by address. With a pool per service, a connection that was
         # verified for one name is never used for another.
         self._router = Router(client, Client, lambda _: httpx.HTTPTransport(**settings), options)
-        self._external = httpx.Client(proxy=proxy, **settings)
+        self._external = httpx.Client(proxy=proxy, **settings, **_pass_through_settings())
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Sends a request to an instance, or unchanged if its host is not a service."""
         with _native_errors(request), self._router.request(*_target(request)) as route:
             if route is not None:
                 return self._send_to_service(route, request)
-        return self._external._transport_for_url(request.url).handle_request(request)
+        return self._external.send(request, stream=True)
 
     def _send_to_service(
         self, route: Route[httpx.HTTPTransport], request: httpx.Request
@@ -111,7 +112,7 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
         self._router = Router(
             client, AsyncClient, lambda _: httpx.AsyncHTTPTransport(**settings), options
         )
-        self._external = httpx.AsyncClient(proxy=proxy, **settings)
+        self._external = httpx.AsyncClient(proxy=proxy, **settings, **_pass_through_settings())
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Sends a request to an instance, or unchanged if its host is not a service."""
@@ -119,7 +120,7 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
             async with self._router.request_async(*_target(request)) as route:
                 if route is not None:
                     return await self._send_to_service(route, request)
-        return await self._external._transport_for_url(request.url).handle_async_request(request)
+        return await self._external.send(request, stream=True)
 
     async def _send_to_service(
         self, route: Route[httpx.AsyncHTTPTransport], request: httpx.Request
@@ -149,6 +150,15 @@ def _pool_settings(
     context = httpx.create_ssl_context(verify=verify, trust_env=trust_env)
     settings = {"verify": context, "http2": http2, "trust_env": trust_env}
     return settings if limits is None else {**settings, "limits": limits}
+
+
+def _pass_through_settings() -> dict[str, Any]:
+    """Returns the arguments for a client that only chooses the proxy for each request.
+
+    Authentication, cookies and redirects belong to the application's client.
+    """
+    no_cookies = CookieJar(DefaultCookiePolicy(allowed_domains=()))
+    return {"auth": httpx.Auth(), "cookies": no_cookies, "follow_redirects": False}
 
 
 def _target(request: httpx.Request) -> tuple[str, str, int | None, float | None]:

@@ -29,9 +29,6 @@ _POOLED_INSTANCES_MAX = 256
 """The number of instances per service to which connections are kept. With requests' default of 10,
 round robin over 11 instances would never reuse a connection."""
 
-_BODY_ATTRIBUTES = ("_content", "_content_consumed")
-"""Where a response keeps a body that has been read."""
-
 
 class ServiceAdapter(HTTPAdapter):
     """An adapter for `requests.Session` with service discovery, load balancing and retries.
@@ -144,9 +141,10 @@ class ServiceAdapter(HTTPAdapter):
             path=url.path,
         )
         # Redirects, cookies and auth must see the original URL and this adapter.
-        received = exchange.run(send, requests.Response.close)
-        response = self.build_response(request, received.raw)
-        vars(response).update({name: vars(received)[name] for name in _BODY_ATTRIBUTES})
+        response = exchange.run(send, requests.Response.close)
+        original = self.build_response(request, response.raw)
+        response.url, response.cookies = original.url, original.cookies
+        response.request, response.connection = request, self
         connection = response.raw.connection
         if connection is not None and connection.sock is not None:
             connection.sock.settimeout(timeout["read"])  # the deadline does not cover the body

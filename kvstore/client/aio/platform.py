@@ -190,7 +190,10 @@ class AsyncTransport(ConnectionBase):
 
     def check_loop(self) -> None:
         """Raises ClientClosedError if the client has outlived the event loop of its first use."""
-        running = asyncio._get_running_loop()
+        try:
+            running = asyncio.get_running_loop()
+        except RuntimeError:
+            running = None
         loop = self._loop = self._loop or running
         if loop is not None and not loop.is_running() and (running or loop.is_closed()):
             raise ClientClosedError(

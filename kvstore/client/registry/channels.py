@@ -42,7 +42,11 @@ _OPTIONS = (
 
 
 def _core(channel: Any) -> Any:
-    """Blocking channels have no public method for their state, and interceptors wrap them."""
+    """Blocking channels have no public method for their state, and interceptors wrap them.
+
+    `subscribe` is no substitute: it reports the state late, from a thread that stays inside gRPC
+    and that a fork cannot pause.
+    """
     return _core(channel._channel) if hasattr(channel, "_channel") else channel
 
 

@@ -134,14 +134,14 @@ class _ServiceChannel:
 
 @contextmanager
 def _marking_server_errors(channel: Any) -> Iterator[None]:
-    """Marks a failure to connect as the server's status if the channel is ready.
+    """Marks a failure to connect as the server's status if the channel may be ready.
 
     A server that passes on the status of its own failed call has executed the request.
     """
     try:
         yield
     except grpc.RpcError as error:
-        ready = _state(_core(channel)) == grpc.ChannelConnectivity.READY.value[0]
+        ready = _state(_core(channel)) in (grpc.ChannelConnectivity.READY.value[0], None)
         error._kvstore_from_server = ready and judge(error) is Failure.NOT_SENT
         raise
 
