@@ -15,6 +15,7 @@ from typing import IO, Final
 
 from kvstore.agent import launch, limits
 from kvstore.agent.exits import StartError
+from kvstore.base.backoff import Backoff
 from kvstore.base.tasks import wait_either
 from kvstore.model.checks.thresholds import CheckStatus
 
@@ -186,17 +187,18 @@ async def keep_running(process: ChildProcess, report: Callable[[CheckStatus, str
     """Restarts a started process whenever it exits, with exponential backoff that resets after a
     stable run."""
     clock = asyncio.get_running_loop().time
-    backoff_s = limits.RESTART_MIN_S
+    backoff = Backoff(limits.RESTART_MIN_S, limits.RESTART_MAX_S)
     report(CheckStatus.UP, f"{process.name} is running")
     while True:
         started_at = clock()
         await process.wait()
         if clock() - started_at > limits.STABLE_S:
-            backoff_s = limits.RESTART_MIN_S
-        _LOG.warning("%s %s; restarting in %g s", process.name, process.exit_description, backoff_s)
+            backoff.reset()
+        _LOG.warning(
+            "%s %s; restarting in %g s", process.name, process.exit_description, backoff.delay_s
+        )
         report(CheckStatus.DOWN, f"{process.name} {process.exit_description} and will be restarted")
-        await asyncio.sleep(backoff_s)
-        backoff_s = min(2 * backoff_s, limits.RESTART_MAX_S)
+        await asyncio.sleep(backoff.next_s())
         try:
             await process.start()
         except StartError as error:

@@ -24,6 +24,7 @@ from typing import Any, Final
 from kvstore.agent import limits
 from kvstore.agent.config import ServiceConfig
 from kvstore.agent.health import result_of
+from kvstore.base.backoff import Backoff
 from kvstore.base.tasks import cancel_and_wait, shielded, wait_event
 from kvstore.client.errors import KvError, UnauthenticatedError
 from kvstore.client.registry.aio import AsyncRegistry
@@ -210,7 +211,7 @@ class Registration:
     async def _run(self) -> None:
         clock = asyncio.get_running_loop().time
         heartbeat_at = 0.0
-        backoff_s = limits.BACKOFF_MIN_S
+        backoff = Backoff(limits.BACKOFF_MIN_S, limits.BACKOFF_MAX_S)
         while not self._closing:
             self._wake.clear()
             now = clock()
@@ -233,10 +234,10 @@ class Registration:
                     continue
             except KvError as error:
                 self._failed(error, now)
-                backoff_s = await self._back_off(error, backoff_s)
+                await self._back_off(error, backoff)
             else:
                 self._note_success(clock())
-                backoff_s = limits.BACKOFF_MIN_S
+                backoff.reset()
 
     async def _register(self) -> None:
         self._tried = True
@@ -382,14 +383,13 @@ class Registration:
             )
             self._unavailable_since = None
 
-    async def _back_off(self, error: KvError, backoff_s: float) -> float:
-        """Sleeps before a retry and returns the next backoff delay."""
+    async def _back_off(self, error: KvError, backoff: Backoff) -> None:
+        """Sleeps before a retry."""
         # Retry authentication errors quickly: the password file may be updated at any moment, and
         # the instance is still alive.
         if error.code in PERMANENT_ERRORS and not isinstance(error, UnauthenticatedError):
-            backoff_s = limits.REJECTED_RETRY_S
-        await asyncio.sleep(self._jittered(backoff_s))
-        return min(2 * backoff_s, limits.BACKOFF_MAX_S)
+            backoff.delay_s = limits.REJECTED_RETRY_S
+        await asyncio.sleep(self._jittered(backoff.next_s()))
 
     def _heartbeat_interval_s(self) -> float:
         return self._jittered(self._instance.ttl_s / limits.HEARTBEATS_PER_TTL)

@@ -1,7 +1,7 @@
 """Tasks, threads, listeners and connections on the event loop, for extensions."""
 
 from kvstore.base.async_import import load
-from kvstore.base.backoff import exponential_s
+from kvstore.base.backoff import Backoff, exponential_s
 from kvstore.base.fair_threads import FairExecutor
 from kvstore.base.network.listeners import (
     BACKLOG,
@@ -24,6 +24,7 @@ from kvstore.base.tasks import (
 
 __all__ = (
     "BACKLOG",
+    "Backoff",
     "BufferReservation",
     "ConnectionListener",
     "FairExecutor",

@@ -20,6 +20,7 @@ from kvstore.agent.on_change.instance_data import as_json, variables
 from kvstore.agent.on_change.service_watch import ServiceWatch
 from kvstore.agent.on_change.settings import Settings
 from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile
+from kvstore.base.backoff import Backoff
 from kvstore.base.tasks import cancel_and_wait, wait_either, wait_event
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
@@ -114,14 +115,13 @@ class OnChangeRunner:
         code = await self._act()
         if self._settings.once:
             return code
-        retry_s = RETRY_MIN_S
+        backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
         while True:
             if code:
-                _LOG.warning("retrying in %g s, or after the next change", retry_s)
-                has_change = await self._wait_change(retry_s)
-                retry_s = min(2 * retry_s, RETRY_MAX_S)
+                _LOG.warning("retrying in %g s, or after the next change", backoff.delay_s)
+                has_change = await self._wait_change(backoff.next_s())
             else:
-                retry_s = RETRY_MIN_S
+                backoff.reset()
                 has_change = await self._wait_change()
             if has_change:
                 await self._debounce()

@@ -16,6 +16,7 @@ from typing import Final
 
 from aiohttp import web
 
+from kvstore.base.backoff import Backoff
 from kvstore.frontends.http.flow_control import FlowControl
 
 ACQUIRES: Final = web.RequestKey("acquires", bool)
@@ -57,7 +58,8 @@ async def serve_half_closed(transport: FlowControl, inspect: Callable[[], Phase]
     A response that has started cannot be probed, so it ends when it pauses, as etcd's streams do.
     """
     sock = transport.get_extra_info("socket")
-    state, delay_s, silent_s, probe_s = None, POLL_S, 0.0, 0.0
+    state, silent_s, probe_s = None, 0.0, 0.0
+    backoff = Backoff(POLL_S, GRACE_S)
     while not transport.is_closing():
         phase = inspect()
         if sock is not None and sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
@@ -70,8 +72,9 @@ async def serve_half_closed(transport: FlowControl, inspect: Callable[[], Phase]
             break
         if phase is not Phase.RESPONDING and silent_s >= probe_s and not transport.is_blocked:
             transport.write_ahead(_RESPONSE_START)
-            delay_s, probe_s = POLL_S, max(GRACE_S, probe_s * PROBE_BACKOFF)
+            probe_s = max(GRACE_S, probe_s * PROBE_BACKOFF)
+            backoff.reset()
+        delay_s = backoff.next_s()
         await asyncio.sleep(delay_s)
         silent_s += delay_s  # not the clock, so that a stall of this member is not counted
-        delay_s = min(2 * delay_s, GRACE_S)
     transport.close()

@@ -17,6 +17,7 @@ from itertools import count
 from typing import Final
 
 from kvstore.base import faults
+from kvstore.base.backoff import Backoff
 from kvstore.base.metrics import Metrics
 from kvstore.base.tasks import cancel_and_wait, wait_event
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
@@ -238,7 +239,7 @@ class Link:
         await cancel_and_wait(self._task, self._bulk_task)
 
     async def _keep_connected(self) -> None:
-        backoff_s = RECONNECT_MIN_S
+        backoff = Backoff(RECONNECT_MIN_S, RECONNECT_MAX_S)
         attempt = 0
         is_first_member = cluster_id_of([self.peer_id]) == self._dialer.cluster_id
         while True:
@@ -250,15 +251,14 @@ class Link:
             except (OSError, TimeoutError) as error:
                 self._report(url, error)
                 if is_first_member and not isinstance(error, PeerRejectedError):
-                    backoff_s = min(backoff_s, FIRST_MEMBER_RECONNECT_S)
+                    backoff.delay_s = min(backoff.delay_s, FIRST_MEMBER_RECONNECT_S)
             else:
                 lifetime_s = await self._use(main, url)
                 if lifetime_s >= RECONNECT_MAX_S:
-                    backoff_s = RECONNECT_MIN_S
+                    backoff.reset()
             self._nudge.clear()
-            if await wait_event(self._nudge, backoff_s * (1 - self._random() / 2)):
+            if await wait_event(self._nudge, backoff.next_s() * (1 - self._random() / 2)):
                 await asyncio.sleep(RECONNECT_MIN_S * (1 - self._random() / 2))
-            backoff_s = min(2 * backoff_s, RECONNECT_MAX_S)
 
     async def _use(self, main: Channel, url: str) -> float:
         """Uses a connection until it closes, and returns its lifetime in seconds."""
@@ -297,7 +297,7 @@ class Link:
 
     async def _keep_bulk(self, url: str) -> None:
         """Maintains the bulk connection, falling back to the main one when dialing fails."""
-        backoff_s = RECONNECT_MIN_S
+        backoff = Backoff(RECONNECT_MIN_S, RECONNECT_MAX_S)
         while True:
             self._window = Window(self._window.min_rtt_s)
             bulk = Channel(self, self._window)
@@ -317,20 +317,19 @@ class Link:
                 self._bulk = None
                 self._failures.inc(self._large.clear())
                 self._on_unreachable(self.peer_id)
-                backoff_s = RECONNECT_MIN_S
+                backoff.reset()
             else:
                 self.flush()
                 if isinstance(failure, PeerRejectedError) and str(failure).startswith(
                     NO_SUCH_PURPOSE
                 ):
                     return
-            await asyncio.sleep(backoff_s)
+            await asyncio.sleep(backoff.next_s())
             # Log only after the delay: if the whole peer is down, this task is canceled by then.
             if failure is None:
                 _LOG.warning("lost the bulk connection to member %x: %s", self.peer_id, reason)
             else:
                 self._report(url, failure)
-            backoff_s = min(2 * backoff_s, RECONNECT_MAX_S)
 
     def _report(self, url: str, error: Exception) -> None:
         failure = f"{url}: {error}"

@@ -18,7 +18,7 @@ from urllib.parse import quote
 
 from kvstore.agent.interface import HEARTBEATS_PER_TTL
 from kvstore.agent.runtime_interface import RegistrationRejectedError
-from kvstore.base.async_interface import poll_until, wait_event
+from kvstore.base.async_interface import Backoff, poll_until, wait_event
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import (
     ALIVE,
@@ -114,16 +114,15 @@ class CatalogSync:
 
     async def run(self) -> None:
         """Runs until canceled. Raises RegistrationRejectedError."""
-        delay_s = limits.RETRY_S
+        backoff = Backoff(2 * limits.RETRY_S, limits.SYNC_INTERVAL_MAX_S)
         while True:
             changed, done = self._state.changed, self._next_pass
             self._next_pass, self._problems = asyncio.Event(), set()
-            longest_s = limits.SYNC_INTERVAL_MAX_S
             try:
                 await self._reconcile()
             except ApiError as error:
                 self._on_node_error(error)
-                longest_s = limits.SYNC_INTERVAL_MIN_S
+                backoff.delay_s = min(backoff.delay_s, limits.SYNC_INTERVAL_MIN_S)
             finally:
                 self._has_tried = True
             done.set()
@@ -133,8 +132,9 @@ class CatalogSync:
                 _LOG.info("the catalog is up to date again")
             self._logged = self._problems
             self._is_outdated |= bool(self._problems)
-            delay_s = min(2 * delay_s, longest_s) if self._problems else limits.RETRY_S
-            await wait_event(changed, delay_s if self._problems else None)
+            if not self._problems:
+                backoff.reset()
+            await wait_event(changed, backoff.next_s() if self._problems else None)
 
     def _on_node_error(self, error: ApiError) -> None:
         """Raises RegistrationRejectedError if the agent has started without permission."""

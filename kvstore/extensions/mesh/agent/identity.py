@@ -40,6 +40,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from kvstore.agent.interface import limits
+from kvstore.base.async_interface import Backoff
 from kvstore.base.atomic_files import write_atomic_many
 from kvstore.client import KvError, PermissionDeniedError, identities
 from kvstore.client.aio import AsyncClient
@@ -115,7 +116,7 @@ class Identity:
         self._certificate = await asyncio.to_thread(self._find)
         if not self.is_valid:
             await self._await_cluster()
-        delay_s = limits.BACKOFF_MIN_S
+        backoff = Backoff(limits.BACKOFF_MIN_S, limits.IDENTITY_BACKOFF_MAX_S)
         while True:
             try:
                 await self._renew()
@@ -130,8 +131,7 @@ class Identity:
                 self._failed(self._reason(error))
             if self.is_valid:
                 return
-            await asyncio.sleep(self._jittered(delay_s))
-            delay_s = min(2 * delay_s, limits.IDENTITY_BACKOFF_MAX_S)
+            await asyncio.sleep(self._jittered(backoff.next_s()))
 
     async def _await_cluster(self) -> None:
         """Waits until a member responds.
@@ -142,7 +142,7 @@ class Identity:
         operation = operations.get_instances(
             self._service, namespace=self._namespace, timeout=limits.CLUSTER_RESPONSE_S
         )
-        delay_s = limits.BACKOFF_MIN_S
+        backoff = Backoff(limits.BACKOFF_MIN_S, limits.BACKOFF_MAX_S)
         while True:
             try:
                 await self._client.call(operation)
@@ -150,28 +150,28 @@ class Identity:
             except KvError as error:
                 if error.code not in _UNAVAILABLE:
                     return  # a member responded; the certificate request reports other errors
-                if delay_s == limits.BACKOFF_MIN_S:
+                if backoff.is_first:
                     _LOG.warning(
                         "cannot reach the cluster: %s; check --endpoints, or start a test cluster "
                         "with `kvstore local`; retrying",
                         error.message,
                     )
-            await asyncio.sleep(delay_s)
-            delay_s = min(2 * delay_s, limits.BACKOFF_MAX_S)
+            await asyncio.sleep(backoff.next_s())
 
     async def renew_forever(self) -> None:
         """Renews the files until canceled, retrying after failures."""
         delay_s = self._next_check_s()
-        backoff_s = limits.BACKOFF_MIN_S
+        backoff = Backoff(2 * limits.BACKOFF_MIN_S, limits.IDENTITY_BACKOFF_MAX_S)
         while True:
             await asyncio.sleep(delay_s)
             try:
                 await self._refresh()
             except (KvError, OSError) as error:
                 self._failed(self._reason(error))
-                delay_s = backoff_s = min(2 * backoff_s, limits.IDENTITY_BACKOFF_MAX_S)
+                delay_s = backoff.next_s()
             else:
-                delay_s, backoff_s = self._next_check_s(), limits.BACKOFF_MIN_S
+                delay_s = self._next_check_s()
+                backoff.reset()
 
     def _next_check_s(self) -> float:
         """Returns the delay until the next check."""

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple, Protocol
 
+from kvstore.base.async_interface import Backoff
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.envoy.names import EDGE, INBOUND, PROXY
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient, with_announced_upstreams
@@ -131,7 +132,7 @@ class XdsStream:
         self._secrets: deque[str] = deque()
         """The requested secrets, whose responses are encoded when they can be sent."""
         self._port_retry: asyncio.TimerHandle | None = None
-        self._port_retry_s = PORT_RETRY_MIN_S
+        self._port_backoff = Backoff(PORT_RETRY_MIN_S, PORT_RETRY_MAX_S)
         self._retried: set[Nack] = set()
         """The rejections that led to the last retry, which are not logged again."""
         kind = SotwSession if sotw else DeltaSession
@@ -233,10 +234,9 @@ class XdsStream:
     def _schedule_port_retry(self) -> None:
         if self._closed_ports():
             loop = asyncio.get_running_loop()
-            self._port_retry = loop.call_later(self._port_retry_s, self._retry_ports)
-            self._port_retry_s = min(2 * self._port_retry_s, PORT_RETRY_MAX_S)
+            self._port_retry = loop.call_later(self._port_backoff.next_s(), self._retry_ports)
         else:
-            self._port_retry_s = PORT_RETRY_MIN_S
+            self._port_backoff.reset()
             self._retried.clear()
 
     def _retry_ports(self) -> None:

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from kvstore.base.async_interface import wait_event
+from kvstore.base.async_interface import Backoff, wait_event
 from kvstore.client import KvError
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.admin import AdminError
@@ -55,7 +55,7 @@ class EnvoyCheck:
 
     async def run(self, report: ReportState) -> None:
         """Polls Envoy until shutdown and reports state changes. Raises Refused."""
-        delay_s = CHECK_INTERVAL_MIN_S
+        backoff = Backoff(CHECK_INTERVAL_MIN_S, limits.CHECK_INTERVAL_MAX_S)
         while not self.is_stopping:
             self._proxy.envoy.exited.clear()
             try:
@@ -75,8 +75,9 @@ class EnvoyCheck:
                 level = logging.INFO if state is READY else logging.ERROR
                 _LOG.log(level, "%s: %s", self._name, state.text)
                 report(*state)
-                delay_s = CHECK_INTERVAL_MIN_S
-            delay_s = await self._wait(delay_s)
+                backoff.reset()
+            if await wait_event(self._proxy.envoy.exited, backoff.next_s()):
+                backoff.reset()
 
     @property
     def _is_within_grace(self) -> bool:
@@ -87,12 +88,6 @@ class EnvoyCheck:
         envoy, ends, at = self._last_response
         has_ended = self._proxy.envoy is envoy and envoy.exit_count != ends
         return not has_ended and self._clock() - at < UNRESPONSIVE_S
-
-    async def _wait(self, delay_s: float) -> float:
-        """Waits for the next check and returns the following delay."""
-        if await wait_event(self._proxy.envoy.exited, delay_s):
-            return CHECK_INTERVAL_MIN_S
-        return min(2 * delay_s, limits.CHECK_INTERVAL_MAX_S)
 
     async def _check(self) -> EnvoyState:
         if missing := await self._proxy.missing():

@@ -22,7 +22,7 @@ from kvstore.agent.interface import (
     StartError,
 )
 from kvstore.agent.runtime_interface import PERMANENT_ERRORS, ChildProcess
-from kvstore.base.async_interface import cancel_and_wait
+from kvstore.base.async_interface import Backoff, cancel_and_wait
 from kvstore.extensions.mesh.agent.envoy.limits import REPEATED_S
 from kvstore.extensions.mesh.issuers import ISSUERS
 from kvstore.extensions.mesh.policy.reauthorization import OpenStream, parse_stream_report
@@ -113,7 +113,7 @@ class Envoy:
 
     async def _supervise(self) -> None:
         clock = asyncio.get_running_loop().time
-        backoff_s = RESTART_MIN_S
+        backoff = Backoff(RESTART_MIN_S, RESTART_MAX_S)
         while True:
             started_at = clock()
             if self._process.running:
@@ -125,9 +125,8 @@ class Envoy:
                 self.exit_count += 1
                 self.exited.set()
             if clock() - started_at > STABLE_S:
-                backoff_s = RESTART_MIN_S
-            await asyncio.sleep(backoff_s)
-            backoff_s = min(2 * backoff_s, RESTART_MAX_S)
+                backoff.reset()
+            await asyncio.sleep(backoff.next_s())
             self._process = self._make()
             try:
                 await self._process.start()

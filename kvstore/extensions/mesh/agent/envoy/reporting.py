@@ -13,6 +13,7 @@ import logging
 from collections.abc import Mapping
 
 from kvstore.agent.interface import ServiceConfig
+from kvstore.base.async_interface import Backoff
 from kvstore.client import KvError
 from kvstore.client.aio import AsyncClient, AsyncTreeCache
 from kvstore.errors import Code
@@ -34,7 +35,7 @@ _LOG = logging.getLogger(__name__)
 
 async def run_reporter(client: AsyncClient, admin: Admin, config: ServiceConfig) -> None:
     """Reports traffic until the cluster denies permission."""
-    backoff_s = STATS_INTERVAL_S
+    backoff = Backoff(STATS_INTERVAL_S, limits.REPEATED_S)
     while True:
         try:
             async with AsyncTreeCache(client, WATCHERS_PREFIX) as viewers:
@@ -49,8 +50,7 @@ async def run_reporter(client: AsyncClient, admin: Admin, config: ServiceConfig)
                 )
                 return
             _LOG.debug("cannot report traffic statistics: %s", error)
-        await asyncio.sleep(backoff_s)
-        backoff_s = min(2 * backoff_s, limits.REPEATED_S)
+        await asyncio.sleep(backoff.next_s())
 
 
 async def _report(

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from kvstore.agent.interface import limits
 from kvstore.agent.runtime_interface import PERMANENT_ERRORS
+from kvstore.base.async_interface import Backoff
 from kvstore.client import KeyValue, KvError, ModRevision, Put, WatchCompacted
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.gateway_hostnames import (
@@ -48,7 +49,7 @@ _API: Final = "networking.istio.io/v1"
 async def allocate_ports(client: AsyncClient, ports: range, own: ServiceName) -> None:
     """Allocates ports until the cluster returns a permanent error. `own` is the gateway service,
     which is skipped."""
-    backoff_s = limits.BACKOFF_MIN_S
+    backoff = Backoff(limits.BACKOFF_MIN_S, limits.BACKOFF_MAX_S)
     while True:
         try:
             await _watch_services(client, ports, {own})
@@ -63,8 +64,7 @@ async def allocate_ports(client: AsyncClient, ports: range, own: ServiceName) ->
                 )
                 return
             _LOG.debug("cannot watch services: %s", error)
-        await asyncio.sleep(backoff_s)
-        backoff_s = min(2 * backoff_s, limits.BACKOFF_MAX_S)
+        await asyncio.sleep(backoff.next_s())
 
 
 async def _watch_services(client: AsyncClient, ports: range, allocated: set[ServiceName]) -> None:

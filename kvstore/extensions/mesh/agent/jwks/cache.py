@@ -8,19 +8,17 @@ only its tokens are rejected.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import random
 import re
-import socket
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-import h11
-
-from kvstore.base.async_interface import ConnectionListener, load
+from kvstore.base.async_interface import Backoff, load
+from kvstore.extensions.mesh.agent.jwks.server import serve_keys
 from kvstore.extensions.mesh.issuers import KeyRequest, format_key_status
 from kvstore.extensions.mesh.key_sets import NO_KEYS
 from kvstore.model.checks.probe_interface import one_line
@@ -36,27 +34,13 @@ STALE_KEYS_S: Final = 86_400.0
 """How long cached keys stay valid while their issuer is unavailable."""
 IDLE_EVICTION_S: Final = 300.0
 """Time without a request from Envoy after which an issuer is evicted."""
-REQUEST_HEAD_BYTES_MAX: Final = 64 * 1024
-"""Maximum size of the request line and headers of a request from Envoy."""
-REQUEST_READ_S: Final = 2.0
-"""Timeout for reading a request from Envoy."""
 
 _LOG = logging.getLogger(__name__)
-_READ_BYTES = 4096
 
 
 def _without_query(text: str) -> str:
     """Strips URL queries, which may contain secrets, from text for logs and reports."""
     return re.sub(r"\?\S+", "", text)
-
-
-async def _read_request_target(connection: h11.Connection, reader: asyncio.StreamReader) -> str:
-    """Returns the path and query of the next request. Raises EOFError or h11.ProtocolError."""
-    while (event := connection.next_event()) is h11.NEED_DATA:
-        connection.receive_data(await reader.read(_READ_BYTES))
-    if not isinstance(event, h11.Request):
-        raise EOFError("connection closed before a request was received")
-    return event.target.decode("ascii")
 
 
 class _Issuer:
@@ -108,38 +92,7 @@ class JwksCache:
     async def serve(self) -> None:
         """Serves Envoy until canceled."""
         async with asyncio.TaskGroup() as tasks:
-
-            def on_connection(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-                tasks.create_task(self._handle(tasks, reader, writer))
-
-            def make_protocol() -> asyncio.Protocol:
-                return asyncio.StreamReaderProtocol(asyncio.StreamReader(), on_connection)
-
-            listener = socket.socket(socket.AF_UNIX)
-            listener.bind(str(self._path))
-            server = ConnectionListener("JWKS", make_protocol, [listener])
-            with contextlib.closing(server):
-                await asyncio.Event().wait()
-
-    # ---- serving Envoy -------------------------------------------------------------------------
-
-    async def _handle(
-        self, tasks: asyncio.TaskGroup, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        try:
-            connection = h11.Connection(h11.SERVER, REQUEST_HEAD_BYTES_MAX)
-            async with asyncio.timeout(REQUEST_READ_S):
-                path = await _read_request_target(connection, reader)
-            keys, problem = await self._keys(tasks, KeyRequest.of_path(path))
-            status, body = (200, keys) if keys else (503, problem.encode())
-            headers = [("content-length", str(len(body))), ("connection", "close")]
-            head = connection.send(h11.Response(status_code=status, headers=headers))
-            writer.writelines((head, connection.send(h11.Data(body))))
-            await writer.drain()
-        except (OSError, EOFError, ValueError, OverflowError, h11.ProtocolError) as error:
-            _LOG.debug("cannot serve a JWKS request from envoy: %r", error)
-        finally:
-            writer.close()
+            await serve_keys(self._path, partial(self._keys, tasks))
 
     async def _keys(self, tasks: asyncio.TaskGroup, request: KeyRequest) -> tuple[bytes, str]:
         """Returns an issuer's keys and the last fetch error."""
@@ -158,14 +111,15 @@ class JwksCache:
 
     async def _refresh_loop(self, issuer: _Issuer) -> None:
         """Refreshes an issuer's keys for as long as Envoy requests them."""
-        retry_s = RETRY_MIN_S
+        backoff = Backoff(RETRY_MIN_S, RETRY_MAX_S)
         while time.monotonic() - issuer.requested_at < IDLE_EVICTION_S:
             before = bool(issuer.keys), issuer.problem
             await _refresh(issuer)
             if issuer.problem:
-                delay_s, retry_s = retry_s, min(2 * retry_s, RETRY_MAX_S)
+                delay_s = backoff.next_s()
             else:
-                delay_s, retry_s = REFRESH_S, RETRY_MIN_S
+                delay_s = REFRESH_S
+                backoff.reset()
             is_first = not issuer.tried.is_set()
             issuer.tried.set()
             if is_first or before != (bool(issuer.keys), issuer.problem):

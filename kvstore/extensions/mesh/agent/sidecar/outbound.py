@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 
 from kvstore.agent.interface import AgentExit, ServiceConfig, StartError, limits
 from kvstore.agent.runtime_interface import PERMANENT_ERRORS
+from kvstore.base.async_interface import Backoff
 from kvstore.client import Get, KeyValue, KvError, ModRevision, Put, RangeResult
 from kvstore.client.aio import AsyncClient
 from kvstore.client.registry import Health, Instance, Selection
@@ -176,7 +177,7 @@ async def cluster_addresses(
     """Returns each service's cluster-wide address, allocating missing ones. Retries while the
     cluster is unavailable."""
     pending = list(dict.fromkeys(services))
-    backoff_s = limits.BACKOFF_MIN_S
+    backoff = Backoff(limits.BACKOFF_MIN_S, limits.BACKOFF_MAX_S)
     while pending:
         try:
             addresses = await _read_addresses(client, pending)
@@ -193,10 +194,9 @@ async def cluster_addresses(
                     ADDRESSES_PREFIX.decode(),
                 )
                 break
-            if backoff_s == limits.BACKOFF_MIN_S:
+            if backoff.is_first:
                 _LOG.warning("the cluster is unavailable: %s; retrying", error.message)
-            await asyncio.sleep(backoff_s)
-            backoff_s = min(2 * backoff_s, limits.BACKOFF_MAX_S)
+            await asyncio.sleep(backoff.next_s())
     return {}
 
 

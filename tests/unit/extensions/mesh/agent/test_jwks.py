@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from kvstore.extensions.mesh.agent.jwks import discovery
-from kvstore.extensions.mesh.agent.jwks.cache import REQUEST_HEAD_BYTES_MAX, JwksCache
+from kvstore.extensions.mesh.agent.jwks.cache import JwksCache
 from kvstore.extensions.mesh.agent.jwks.discovery import (
     AddressScope,
     ForbiddenAddressError,
@@ -24,6 +24,7 @@ from kvstore.extensions.mesh.agent.jwks.discovery import (
     find_keys,
     scope_of,
 )
+from kvstore.extensions.mesh.agent.jwks.server import REQUEST_LINE_BYTES_MAX
 from kvstore.extensions.mesh.issuers import KeyRequest, configuration_url, parse_key_status
 from kvstore.extensions.mesh.key_sets import NO_KEYS
 from tests.support.certificates import CertificateAuthority
@@ -300,12 +301,12 @@ async def test_slow_issuer_does_not_block_others(tmp_path: Path) -> None:
 
 
 @in_real_time("the issuer runs in a thread")
-async def test_malformed_requests_are_dropped(tmp_path: Path, issuer: Issuer) -> None:
+async def test_malformed_requests_are_rejected(tmp_path: Path, issuer: Issuer) -> None:
     harness = Harness(tmp_path)
     server = asyncio.create_task(harness.issuers.serve())
     await until_async(harness.socket.exists)
     path = KeyRequest(issuer.name, 1000).url.removeprefix("http://issuers")
-    padding = "x" * 2 * REQUEST_HEAD_BYTES_MAX
+    padding = "x" * 2 * REQUEST_LINE_BYTES_MAX
     try:
         for request in (
             "",
@@ -315,9 +316,8 @@ async def test_malformed_requests_are_dropped(tmp_path: Path, issuer: Issuer) ->
         ):
             reader, writer = await asyncio.open_unix_connection(harness.socket)
             writer.write(request.encode())
-            writer.write_eof()
             with contextlib.suppress(ConnectionError):
-                assert await reader.read() == b""
+                assert (await reader.read()).split()[1:2] in ([], [b"400"])
             writer.close()
         assert issuer.requests == []
         await harness.wait_for_key(issuer.name, "one")
