@@ -1,8 +1,10 @@
-"""Tasks, threads, listeners and connections on the event loop, for extensions."""
+"""Tasks, threads, listeners, connections, file locks and log rotation, for extensions."""
 
 from kvstore.base.async_import import load
 from kvstore.base.backoff import Backoff, exponential_s
 from kvstore.base.fair_threads import FairExecutor
+from kvstore.base.file_locks import lock_file
+from kvstore.base.log_rotation import rotate_log
 from kvstore.base.network.listeners import (
     BACKLOG,
     ConnectionListener,
@@ -38,12 +40,14 @@ __all__ = (
     "exponential_s",
     "in_background",
     "load",
+    "lock_file",
     "member_context",
     "new_context",
     "poll_until",
     "raise_file_limit",
     "read_timeout_s",
     "resolve_async",
+    "rotate_log",
     "running",
     "try_addresses",
     "wait_event",

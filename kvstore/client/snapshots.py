@@ -12,15 +12,11 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from kvstore.base.atomic_files import create_new, replacing, sync_directory, sync_file
+from kvstore.base.file_locks import lock_file
 from kvstore.client.call import Method
 from kvstore.client.errors import SnapshotCorruptError, StaleSnapshotError
 from kvstore.client.values import SnapshotInfo
 from kvstore.pb import rpc_pb2 as pb
-
-try:
-    import fcntl
-except ImportError:  # Windows
-    fcntl = None  # type: ignore[assignment]
 
 __all__ = ("SNAPSHOT", "SnapshotCheck", "SnapshotTarget", "Target")
 
@@ -147,10 +143,8 @@ def _create_temp_file(target: Path) -> BinaryIO:
 
 def _try_lock(file: BinaryIO, *, wait: bool) -> bool:
     """Returns whether the lock was acquired. Without lock support, stale files are not removed."""
-    if fcntl is None:
-        return False
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+        lock_file(file, wait=wait)
     except OSError:
         return False
     return True

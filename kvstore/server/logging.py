@@ -7,11 +7,9 @@ Every item in `extra` becomes a separate field. The values of keys are never log
 
 from __future__ import annotations
 
-import contextlib
 import json
 import logging
 import queue
-import re
 import sys
 import threading
 import time
@@ -21,6 +19,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO
 
+from kvstore.base.log_rotation import rotate_log
 from kvstore.base.sanitize import escape_unprintable
 
 LEVELS: Mapping[str, int] = {
@@ -34,9 +33,6 @@ LEVELS: Mapping[str, int] = {
 
 QUEUE_RECORDS = 10_000
 """The queue length per output. Further records are dropped and counted."""
-_STAMP = "%Y-%m-%dT%H-%M-%S.%f"
-_STAMP_PATTERN = r"\d{4}(-\d\d){2}T\d\d(-\d\d){2}\.\d{6}"
-"""The timestamp in the name of a rotated file."""
 STOP_WAIT_S = 2.0
 """The timeout for flushing the queues when the process exits."""
 
@@ -160,29 +156,18 @@ class _File:
         On failure the old file stays in use, and rotation is retried after another `max_bytes`.
         """
         self._size_bytes = 0
-        now = datetime.now(None if rotation.local_time else UTC)
-        rotated_name = f"{self._path.stem}-{now.strftime(_STAMP)}{self._path.suffix}"
         try:
-            with contextlib.suppress(FileNotFoundError):  # the file has been deleted
-                self._path.rename(self._path.with_name(rotated_name))
-            self.reopen()
-            self._remove_old(rotation)
+            rotate_log(
+                self._path,
+                self.reopen,
+                max_backups=rotation.max_backups,
+                max_age_s=rotation.max_age_s,
+                local_time=rotation.local_time,
+            )
         except OSError as error:
             self.rotation_error = (
                 f"cannot rotate the log file, continuing with the current one: {error}"
             )
-
-    def _remove_old(self, rotation: Rotation) -> None:
-        """Removes expired and surplus rotated files, ignoring other files with a similar name."""
-        own = re.compile(
-            re.escape(f"{self._path.stem}-") + _STAMP_PATTERN + re.escape(self._path.suffix)
-        )
-        backups = [each for each in self._path.parent.iterdir() if own.fullmatch(each.name)]
-        for position, backup in enumerate(sorted(backups, reverse=True)):
-            surplus = rotation.max_backups and position >= rotation.max_backups
-            old = rotation.max_age_s and time.time() - backup.stat().st_mtime > rotation.max_age_s
-            if surplus or old:
-                backup.unlink(missing_ok=True)
 
 
 def _own_record(text: str) -> logging.LogRecord:

@@ -4,17 +4,12 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import stat
-from datetime import UTC, datetime
-from pathlib import Path
 
+from kvstore.base.async_interface import rotate_log
 from kvstore.extensions.audit.flags import AuditSettings
 
 _LOG = logging.getLogger(__name__)
-_STAMP = "%Y-%m-%dT%H-%M-%S.%f"
-_STAMP_PATTERN = r"\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{6}"
-_DESCRIPTOR = re.compile(r"/dev/(std|fd/)|/proc/")
 
 
 class AuditFile:
@@ -82,18 +77,9 @@ class AuditFile:
 
     def _rotate(self) -> None:
         """Renames the file and starts a new one. On failure, the current file stays in use."""
-        link = self._path.readlink() if self._path.is_symlink() else self._path
-        if _DESCRIPTOR.match(str(self._path)) or _DESCRIPTOR.match(str(link)):
-            return  # the file belongs to whatever redirected the descriptor
-        path = Path(os.path.realpath(self._path))
         try:
             self.sync()
-            path.rename(path.with_stem(f"{path.stem}-{datetime.now(UTC):{_STAMP}}"))
-            self._open()
-            own = re.compile(re.escape(f"{path.stem}-") + _STAMP_PATTERN + re.escape(path.suffix))
-            backups = sorted(each for each in path.parent.iterdir() if own.fullmatch(each.name))
-            for backup in backups[: -self._settings.max_backups]:
-                backup.unlink(missing_ok=True)
+            rotate_log(self._path, self._open, max_backups=self._settings.max_backups)
         except OSError as error:
             if not self._rotation_failed:
                 _LOG.error("cannot rotate the audit log, continuing without rotation: %s", error)

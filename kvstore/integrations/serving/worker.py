@@ -22,6 +22,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
+from kvstore.base.file_locks import HAS_LOCKS, try_lock_byte, unlock_byte
 from kvstore.client import Client, KvError, Outcome
 from kvstore.client.registry.blocking.registration import Registration
 from kvstore.client.registry.limits import (
@@ -45,11 +46,6 @@ from kvstore.integrations.serving.servers import (
 )
 from kvstore.model.addresses import is_wildcard
 from kvstore.model.checks.addresses import default_instance_id
-
-try:
-    import fcntl
-except ImportError:  # Windows
-    fcntl = None  # type: ignore[assignment]
 
 __all__ = ("WorkerRegistration", "WorkerGroup", "Registrar")
 
@@ -306,33 +302,25 @@ class WorkerGroup:
 
     def join(self) -> bool:
         """Marks this worker as serving. If the result is false, try again."""
-        return self._lock(fcntl.LOCK_SH, _SERVING)
+        return try_lock_byte(self._file, _SERVING, shared=True)
 
     def leave(self) -> None:
         """Marks this worker as no longer serving."""
-        self._lock(fcntl.LOCK_UN, _SERVING)
+        unlock_byte(self._file, _SERVING)
 
     def is_empty(self) -> bool:
         """Returns whether all workers have left. Concurrent calls can cause a false negative."""
-        empty = self._lock(fcntl.LOCK_EX, _SERVING)
+        empty = try_lock_byte(self._file, _SERVING)
         self.leave()
         return empty
 
     def begin_drain(self) -> bool:
         """Returns whether this worker may deregister. Only one at a time may."""
-        return self._lock(fcntl.LOCK_EX, _DRAINING)
+        return try_lock_byte(self._file, _DRAINING)
 
     def end_drain(self) -> None:
         """Releases the lock taken by `begin_drain`."""
-        self._lock(fcntl.LOCK_UN, _DRAINING)
-
-    def _lock(self, operation: int, offset: int) -> bool:
-        flags = operation if operation == fcntl.LOCK_UN else operation | fcntl.LOCK_NB
-        try:
-            fcntl.lockf(self._file, flags, 1, offset)
-        except BlockingIOError, PermissionError:
-            return False
-        return True
+        unlock_byte(self._file, _DRAINING)
 
 
 # ---- registrar ----------------------------------------------------------------------------------
@@ -350,8 +338,8 @@ class Registrar:
         check_options(service, options)
         self._service = service
         self._options = options
-        self._settled = fcntl is None
-        if fcntl is None:
+        self._settled = not HAS_LOCKS
+        if not HAS_LOCKS:
             logger.warning(
                 "service %s is not registered: the middleware needs POSIX locks and signals; on "
                 "this platform, use `Registry.register`",

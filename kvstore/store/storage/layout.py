@@ -24,7 +24,6 @@ and WAL.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 from contextlib import closing, suppress
 from enum import Enum
@@ -34,6 +33,7 @@ from typing import Final
 import google_crc32c
 import msgpack
 
+from kvstore.base.file_locks import lock_file
 from kvstore.store.storage.disk import Disk, make_directory, replace_file
 from kvstore.store.storage.errors import DirectoryLockedError, DiskError, EtcdDirectoryError
 from kvstore.store.storage.fault_points import disk_point
@@ -100,7 +100,7 @@ class DirectoryLock:
         except OSError as error:
             raise DiskError.of("opening the lock file", path, error) from error
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_file(fd)
             os.ftruncate(fd, 0)
             os.pwrite(fd, b"%d\n" % os.getpid(), 0)
         except OSError as error:
@@ -119,7 +119,7 @@ class DirectoryLock:
         except FileNotFoundError:
             return None
         try:
-            fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            lock_file(fd, shared=True)
         except BlockingIOError:
             return os.pread(fd, 32, 0).decode("ascii", "replace").strip() or "(unknown)"
         finally:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import fcntl
 import logging
 import os
 import secrets
@@ -39,6 +38,7 @@ from kvstore.base.async_interface import (
     BACKLOG,
     OriginPolicy,
     cancel_and_wait,
+    lock_file,
     member_context,
     raise_file_limit,
 )
@@ -255,7 +255,7 @@ class LocalAgent:
             time.sleep(_PORT_POLL_S)
         # An agent that stops releases its ports before it saves its state.
         with suppress(OSError), self._path.with_suffix(".lock").open("rb") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+            lock_file(lock, wait=True)
 
     async def open(self, prober: ProbeRunner) -> None:
         options, stack = self._options, self._stack
@@ -334,7 +334,7 @@ class LocalAgent:
         self._path.parent.mkdir(0o700, parents=True, exist_ok=True)
         lock = os.open(self._state.lock_path, os.O_CREAT | os.O_WRONLY, 0o600)
         self._stack.callback(os.close, lock)
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_file(lock)
 
         @self._stack.callback
         def clean_up() -> None:

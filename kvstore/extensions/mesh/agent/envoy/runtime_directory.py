@@ -8,7 +8,6 @@ still released, and the same user's next sidecar removes it.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import logging
 import os
 import shutil
@@ -19,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.agent.interface import AgentExit, StartError
+from kvstore.base.async_interface import lock_file
 
 _LOG = logging.getLogger(__name__)
 _CLEANUP: Final = 'trap "" HUP INT QUIT TERM; read -r _; exec rm -rf -- "$FOLDER"'
@@ -90,7 +90,7 @@ def _lock(directory: Path) -> int | None:
     temporary = directory / "agent.new"
     lock = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
     try:
-        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_file(lock)
     except OSError:
         os.close(lock)
         return None
@@ -106,5 +106,5 @@ def _remove_abandoned(parent: Path) -> None:
             if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.getuid():
                 continue
             with (directory / _LOCK).open("r+b") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_file(lock)
                 shutil.rmtree(directory)
