@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.base.parsing import fast_json
 from kvstore.base.parsing.go_values import as_object
+from kvstore.base.timestamps import rfc3339
 from kvstore.model import fields, limits
 from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.checks.addresses import is_host
@@ -33,7 +34,7 @@ from kvstore.model.checks.stored import (
 from kvstore.model.fields import ROUTABLE, Status
 from kvstore.model.limits import CHECKS_MAX
 from kvstore.model.names import InstanceName, TooLargeError, ValidationError, check_label
-from kvstore.model.times import milliseconds, rfc3339
+from kvstore.model.times import milliseconds
 
 __all__ = (
     "EDS_HEALTH",

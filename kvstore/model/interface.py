@@ -1,5 +1,6 @@
 """Names, keys, addresses, times and limits of instances, for extensions. It is cheap to import."""
 
+from kvstore.base.timestamps import format_minute, format_second, format_time, rfc3339
 from kvstore.model import limits
 from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.fields import DEFAULT_NAMESPACE, FIELDS, InstanceName, Kind, ServiceName, Status
@@ -33,7 +34,7 @@ from kvstore.model.names import (
     split_key,
 )
 from kvstore.model.routability import Capacity, StandbyRule, routable, standby_rule
-from kvstore.model.times import format_time, milliseconds, rfc3339
+from kvstore.model.times import milliseconds
 
 __all__ = (
     "ADDRESSES_PREFIX",
@@ -62,6 +63,8 @@ __all__ = (
     "address_key",
     "check_instance_id",
     "check_label",
+    "format_minute",
+    "format_second",
     "format_time",
     "id_of",
     "instance_key",

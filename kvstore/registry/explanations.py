@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from kvstore.base.timestamps import rfc3339
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
 from kvstore.model.routability import LIVE_PERCENT_MIN, StandbyRule
-from kvstore.model.times import rfc3339
 from kvstore.registry.catalog import CatalogEntry
 from kvstore.registry.errors import no_instance
 from kvstore.registry.history import HistoryEvent

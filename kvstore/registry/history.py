@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from kvstore.base.timestamps import rfc3339
 from kvstore.errors import Code, EtcdError
 from kvstore.model.instances import REGISTERED, Instance, Reason, ValidationError, decode, encode
 from kvstore.model.names import (
@@ -26,7 +27,6 @@ from kvstore.model.names import (
     service_prefix,
     split_key,
 )
-from kvstore.model.times import rfc3339
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.registry.catalog_entries import CatalogEntry, Delta, recorded_reason

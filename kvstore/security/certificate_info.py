@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from kvstore.base.timestamps import format_second
 from kvstore.security.certificates import extension
 from kvstore.security.pem_files import BadFileError
 from kvstore.security.pki_directory import hosts_of, signed_by
@@ -245,7 +246,7 @@ def _readable_by_others(path: Path) -> bool:
 
 
 def _time(moment: datetime) -> str:
-    return f"{moment:%Y-%m-%dT%H:%M:%SZ}"
+    return format_second(moment.timestamp())
 
 
 def _days_until(moment: datetime) -> int:

@@ -11,9 +11,11 @@ from typing import Any
 
 import click
 
+from kvstore.base.timestamps import format_minute
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.options import ClientCommand, ClientGroup
+from kvstore.model.times import milliseconds
 from kvstore.security.pki_directory import (
     CLIENTS_AUTHORITY,
     MEMBER,
@@ -299,7 +301,7 @@ def _describe_crl(info: dict[str, Any]) -> tuple[str, _Rows]:
 
 
 def _format_time(text: str) -> str:
-    return f"{text[:10]} {text[11:16]} UTC"
+    return format_minute(milliseconds(text))
 
 
 def _format_expiry(info: dict[str, Any]) -> str:

@@ -1,5 +1,6 @@
 """Arguments and output in the style of the `service` commands, for extensions."""
 
+from kvstore.base.timestamps import format_time
 from kvstore.cli.service_output.arguments import candidates, namespace_option, service_argument
 from kvstore.cli.service_output.columns import BOLD, DIM, Cell, Style, columns
 from kvstore.cli.service_output.present import (
@@ -12,7 +13,7 @@ from kvstore.cli.service_output.present import (
     show_json,
     show_lines,
 )
-from kvstore.cli.service_output.times import age, format_time
+from kvstore.cli.service_output.times import age
 from kvstore.cli.service_output.views import CYAN, GREEN, MAGENTA, RED, YELLOW, TableView
 
 __all__ = (

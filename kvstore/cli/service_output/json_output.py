@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from kvstore.cli.service_output.times import format_time
+from kvstore.base.timestamps import format_time
 from kvstore.client.registry.instances import Instance, to_json
 from kvstore.model.fields import ServiceName
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvstore.base.parsing.go_values import BadValueError, format_duration, parse_timestamp
+from kvstore.base.timestamps import format_time
 from kvstore.cli.exits import bad_args
-from kvstore.client.registry.instances import rfc3339
 
 _HOUR_S, _DAY_S = 3_600, 86_400
 
@@ -16,11 +16,6 @@ def age(then_ms: int, now_ms: int) -> str:
     seconds = max(0, (now_ms - then_ms) // 1000)
     units = ("d", "h") if seconds >= _DAY_S else ("h", "m") if seconds >= _HOUR_S else ("m", "s")
     return format_duration(seconds, *units)
-
-
-def format_time(unix_ms: int) -> str:
-    """Formats a timestamp as 2026-03-01T12:00:00.000Z. Returns an empty string for 0 (unknown)."""
-    return rfc3339(unix_ms) if unix_ms else ""
 
 
 def clock(unix_ms: int) -> str:

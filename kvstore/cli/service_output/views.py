@@ -9,8 +9,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from kvstore.base.timestamps import format_time
 from kvstore.cli.service_output.columns import DIM, Cell
-from kvstore.cli.service_output.times import age, clock, format_time
+from kvstore.cli.service_output.times import age, clock
 from kvstore.client.registry.instances import Instance, InstancesResult, Reason
 from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName, Status
 

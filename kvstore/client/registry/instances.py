@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from kvstore.base.timestamps import rfc3339
 from kvstore.client import lazy
 from kvstore.model import fields
 from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName, Status
@@ -31,7 +31,6 @@ __all__ = (
     "RegistryHeader",
     "Selection",
     "check_to_json",
-    "rfc3339",
     "to_json",
 )
 
@@ -177,12 +176,6 @@ class Selection:
 
 HEALTHY = Selection()
 """The default selection: all healthy instances."""
-
-
-def rfc3339(unix_ms: int) -> str:
-    """Formats a Unix time in milliseconds, for example as 2026-03-01T12:00:00.000Z."""
-    seconds, ms = divmod(unix_ms, 1000)
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
 
 
 def to_json(instance: Instance) -> dict[str, Any]:

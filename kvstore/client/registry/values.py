@@ -28,7 +28,6 @@ from kvstore.client.registry.instances import (
     Reason,
     Selection,
     check_to_json,
-    rfc3339,
     to_json,
 )
 from kvstore.model.fields import DEFAULT_NAMESPACE, ROUTABLE, InstanceName, ServiceName, Status
@@ -58,7 +57,6 @@ __all__ = (
     "TcpCheck",
     "check_of",
     "check_to_json",
-    "rfc3339",
     "to_json",
 )
 

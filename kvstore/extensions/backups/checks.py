@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.base.parsing.go_values import format_duration
 from kvstore.extensions.doctor.findings import Check, Finding, Findings, not_checked
 from kvstore.extensions.doctor.observations import ClusterObservation
 
@@ -85,9 +86,7 @@ def _latest_backup(cluster: ClusterObservation) -> Findings:
 
 
 def _duration(seconds: float) -> str:
-    if seconds >= 7200:
-        return f"{seconds / 3600:.0f} h"
-    return f"{seconds / 60:.0f} min" if seconds >= 120 else f"{seconds:.0f} s"
+    return format_duration(seconds, "d", "h", "m", "s")
 
 
 CHECKS: Final = {"backups": Check(backups, cluster_wide=True)}

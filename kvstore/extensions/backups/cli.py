@@ -38,6 +38,7 @@ from kvstore.extensions.backups.objects import (
     read_chunks,
 )
 from kvstore.extensions.backups.selection import latest_of, of_one_cluster
+from kvstore.model.interface import format_second
 
 if TYPE_CHECKING:
     from kvstore.extensions.backups.destination import Destination
@@ -137,10 +138,6 @@ def backup_errors() -> Iterator[None]:
         yield
     except BackupError as error:
         raise CliError(str(error)) from None
-
-
-def format_time(seconds: float) -> str:
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 @dataclass(frozen=True)
@@ -297,7 +294,7 @@ class BackupSource(BackupFile):
                     f"cannot authenticate backup {manifest.name}: it is not encrypted; if that is "
                     f"expected, omit --{_KEY_FLAG}"
                 )
-            click.echo(f"Using backup {manifest.name} of {format_time(manifest.time)}", err=True)
+            click.echo(f"Using backup {manifest.name} of {format_second(manifest.time)}", err=True)
             with self.destination().open(manifest) as stream:
                 yield stream
 
@@ -427,7 +424,7 @@ def backup_rows(manifests: Sequence[Manifest]) -> Rows:
     return ("Name", "Time", "Cluster ID", "Lineage", "Revision", "Size", "Key ID"), [
         [
             each.name,
-            format_time(each.time),
+            format_second(each.time),
             f"{each.cluster_id:x}",
             each.lineage,
             str(each.revision),

@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, Final
 from kvstore.base.extension import instance_rules
 from kvstore.base.network.listeners import outgoing_connection_limit
 from kvstore.base.tasks import cancel_and_wait
+from kvstore.base.timestamps import rfc3339
 from kvstore.errors import EtcdError
 from kvstore.model.checks.limits import CONCURRENCY
 from kvstore.model.checks.probes import Prober, Target
@@ -51,7 +52,6 @@ from kvstore.model.names import (
     ValidationError,
     checker_key,
 )
-from kvstore.model.times import rfc3339
 from kvstore.registry import limits
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta

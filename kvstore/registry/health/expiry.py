@@ -36,6 +36,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.base.tasks import cancel_and_wait, wait_event
+from kvstore.base.timestamps import rfc3339
 from kvstore.errors import EtcdError
 from kvstore.model.instances import Instance, Status, ValidationError, encode
 from kvstore.model.limits import HEARTBEAT_STATE_BYTES, VALUE_BYTES_MAX
@@ -47,7 +48,7 @@ from kvstore.model.names import (
     self_preservation_key,
     service_of_key,
 )
-from kvstore.model.times import milliseconds, rfc3339
+from kvstore.model.times import milliseconds
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
 from kvstore.registry.health.held_instances import HeldInstances

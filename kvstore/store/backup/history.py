@@ -12,10 +12,11 @@ from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from kvstore.base.timestamps import rfc3339
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.backup import buckets
 from kvstore.store.backup.bbolt_reader import BoltFile
-from kvstore.store.backup.time_marks import MAX_GAP_MS, TimeMark, format_time, unpack_marks
+from kvstore.store.backup.time_marks import MAX_GAP_MS, TimeMark, unpack_marks
 from kvstore.store.statemachine.incarnation import LostRevisions, is_lost, unpack_lost_revisions
 from kvstore.store.statemachine.meta import LOST_REVISIONS_KEY
 from kvstore.store.statemachine.tables import TOMBSTONE_MARK
@@ -29,7 +30,7 @@ class Target(NamedTuple):
     time_ms: int = 0
 
     def __str__(self) -> str:
-        return f"revision {self.revision}" if self.revision else format_time(self.time_ms)
+        return f"revision {self.revision}" if self.revision else rfc3339(self.time_ms)
 
 
 class NotCoveredError(Exception):
@@ -93,7 +94,7 @@ class History(NamedTuple):
 
 
 def _point(revision: int, time_ms: int) -> str:
-    return f"revision {revision} at {format_time(time_ms)}"
+    return f"revision {revision} at {rfc3339(time_ms)}"
 
 
 def read_history(file: BoltFile, path: Path) -> History:

@@ -7,14 +7,12 @@ and each sample is a mark. Marks are not part of the replicated state.
 from __future__ import annotations
 
 import struct
-from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
 MARK: Final = struct.Struct(">qqq")
 """One mark. A sequence of marks is their concatenation, in order of revision."""
 MAX_GAP_MS: Final = 3_000
 """The precision of a restore to a time: a target further than this from a mark is rejected."""
-_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _MAX_TIME_MS: Final = 253_402_300_799_999
 """The end of the year 9999."""
 
@@ -37,9 +35,3 @@ def unpack_marks(data: bytes) -> list[TimeMark]:
     if not all(0 <= field <= _MAX_TIME_MS for mark in marks for field in mark[1:]):
         raise ValueError("a time mark is out of range")
     return marks
-
-
-def format_time(time_ms: int) -> str:
-    """Formats Unix milliseconds as an RFC 3339 timestamp."""
-    time = _EPOCH + timedelta(milliseconds=time_ms)
-    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 from click.testing import CliRunner, Result
 
+from kvstore.base.timestamps import format_time
 from kvstore.cli import key_writer, prefix_restore
 from kvstore.cli.main import cli
 from kvstore.cli.owned_keys import OwnedKeys
@@ -19,7 +20,6 @@ from kvstore.cli.prefix_restore import Action, PrefixOptions, Selection, apply, 
 from kvstore.client import Client, KvError, Outcome
 from kvstore.extensions.backups.cli import BackupSource
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.store.backup.time_marks import format_time
 from tests.support.servers import Cluster, make_cluster
 from tests.support.time_limits import until
 

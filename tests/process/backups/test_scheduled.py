@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.base.timestamps import format_time
 from kvstore.client import Client
 from kvstore.extensions.backups.destination import open_destination
 from kvstore.extensions.backups.manifest import Manifest, new_name
-from kvstore.store.backup.time_marks import format_time
 from tests.support import commits
 from tests.support.command import kvstore
 from tests.support.joining import add_learner

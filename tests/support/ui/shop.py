@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
+from kvstore.base.timestamps import rfc3339
 from kvstore.extensions.mesh.traffic_stats import (
     Callee,
     RequestStats,
@@ -21,7 +22,6 @@ from kvstore.extensions.mesh.traffic_stats import (
 )
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
-from kvstore.model.times import rfc3339
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.registry.registry import Registry
 from kvstore.store.node.host import OsHost

@@ -7,8 +7,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from hypothesis import strategies as st
 
+from kvstore.base.timestamps import format_minute, format_second, rfc3339
 from kvstore.model.names import ValidationError
-from kvstore.model.times import milliseconds, rfc3339
+from kvstore.model.times import milliseconds
 from tests.support.sizes import for_examples
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -59,3 +60,9 @@ def test_other_spellings(text: str, same: str) -> None:
 def test_invalid_timestamps(text: str) -> None:
     with pytest.raises(ValidationError):
         milliseconds(text)
+
+
+def test_coarse_formats_truncate() -> None:
+    unix_ms = milliseconds("2026-03-01T12:00:59.999Z")
+    assert format_second(unix_ms / 1000) == "2026-03-01T12:00:59Z"
+    assert format_minute(unix_ms) == "2026-03-01 12:00 UTC"

@@ -141,6 +141,19 @@ def test_full_file_is_rotated_and_surplus_files_are_removed(tmp_path: Path) -> N
     assert json.loads(path.read_text().splitlines()[-1])["msg"] == "event number 19"
 
 
+def test_link_is_kept_and_its_target_is_rotated(tmp_path: Path) -> None:
+    link, target = tmp_path / "link.log", tmp_path / "kv.log"
+    link.symlink_to(target)
+    rotation = Rotation(max_bytes=400, max_age_s=0.0, max_backups=2, local_time=False)
+    writer = start_logging(LogConfig(logging.INFO, "json", (str(link),), rotation))
+    for number in range(20):
+        logging.getLogger("kvstore.x").info("event number %d", number)
+    writer.stop()
+    assert link.is_symlink()
+    assert len(list(tmp_path.glob("kv-*.log"))) == 2
+    assert "event number 19" in target.read_text()
+
+
 def test_pipe_is_never_rotated(tmp_path: Path) -> None:
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)

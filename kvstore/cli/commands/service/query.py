@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from kvstore.base.timestamps import format_time
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.exits import bad_args
@@ -28,7 +29,7 @@ from kvstore.cli.service_output.present import (
     show_json,
     show_lines,
 )
-from kvstore.cli.service_output.times import format_time, parse_moment
+from kvstore.cli.service_output.times import parse_moment
 from kvstore.client.registry import operations
 from kvstore.client.registry.instances import Health, Selection
 from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from kvstore.base.timestamps import format_time
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.printers import emit
@@ -17,7 +18,6 @@ from kvstore.cli.service_output.arguments import EVERY_NAMESPACE, namespace_opti
 from kvstore.cli.service_output.columns import Style
 from kvstore.cli.service_output.frame import draw, services_table
 from kvstore.cli.service_output.present import now_ms, show_json
-from kvstore.cli.service_output.times import format_time
 from kvstore.cli.service_output.top_state import ServiceRow, TopModel, TopState, handle_key, visible
 from kvstore.cli.top_common import LiveCommand, is_live, text_options
 from kvstore.client.registry.values import Health, Selection

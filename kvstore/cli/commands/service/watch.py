@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import click
 
+from kvstore.base.timestamps import format_time
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.printers import emit
@@ -20,7 +21,6 @@ from kvstore.cli.service_output.arguments import (
 )
 from kvstore.cli.service_output.columns import Style, sanitize
 from kvstore.cli.service_output.present import now_ms, print_notes, show_json
-from kvstore.cli.service_output.times import format_time
 from kvstore.client.registry.reported import GONE
 from kvstore.client.registry.results import Update
 from kvstore.client.registry.values import (

@@ -50,6 +50,7 @@ from kvstore.model.interface import (
     ServiceName,
     ValidationError,
     check_label,
+    format_second,
 )
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.registry.interface import Catalog, StoredKey, may_read
@@ -364,7 +365,7 @@ class MeshStatus:
         await self._threads.run(partial(self._fill, by_key, context))
 
     def _fill(self, messages: Mapping[bytes, Any], context: StatusContext) -> None:
-        now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        now = format_second(time.time())
         generations = {key: each.generation for key, each in messages.items()}
         for key, status in self._reporter.report(generations, context, now).items():
             messages[key].status = json.dumps(status, separators=(",", ":")).encode()

@@ -11,6 +11,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from kvstore.base.timestamps import rfc3339
 from kvstore.frontends.grpc.encoding import length_delimited, serialize
 from kvstore.model import fields
 from kvstore.model.checks.spec import BadCheckError, check_from_json
@@ -27,7 +28,7 @@ from kvstore.model.instances import (
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DEFAULT_GRACE_S, TAGS_MAX
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.routability import StandbyRule
-from kvstore.model.times import milliseconds, rfc3339
+from kvstore.model.times import milliseconds
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry import limits
 from kvstore.registry.catalog import CatalogEntry, SelfPreservationRecord

@@ -17,7 +17,6 @@ from kvstore.client.registry import (
     convert,
     to_json,
 )
-from kvstore.client.registry.values import rfc3339
 from kvstore.client.transport.endpoints import outgoing_address
 from kvstore.frontends.grpc.services.registry_messages import fill_instance, instance_of
 from kvstore.model import instances as model
@@ -126,13 +125,6 @@ def test_targets_and_urls() -> None:
     with pytest.raises(KeyError, match="no port 'web'; available ports: http, admin"):
         FULL.target_of("web")
     assert hash(FULL) == hash(FULL)
-
-
-def test_time_format_matches_the_servers() -> None:
-    from kvstore.model.times import rfc3339 as theirs
-
-    for ms in (0, 1, 999, 1_760_000_000_123, 4_000_000_000_000):
-        assert rfc3339(ms) == theirs(ms)
 
 
 def test_settings_round_trip_preserves_unset_fields() -> None:

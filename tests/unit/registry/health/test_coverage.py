@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from kvstore.base.timestamps import rfc3339
 from kvstore.model.instances import Instance, Status, encode
 from kvstore.model.names import instance_key, self_preservation_key, settings_key
 from kvstore.model.routability import routable
-from kvstore.model.times import rfc3339
 from kvstore.registry.catalog import Delta
 from kvstore.registry.registry import Registry
 from kvstore.store.statemachine import BatchAction, BatchItem

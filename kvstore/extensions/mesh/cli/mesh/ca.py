@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +11,7 @@ from kvstore import client
 from kvstore.cli.interface import DURATION, CliError, ServiceGroup, Session, bad_args, emit
 from kvstore.cli.service_output.interface import TableView, print_result
 from kvstore.extensions.mesh.cli.mesh.group import mesh
+from kvstore.model.interface import format_minute
 
 _FILE = click.Path(dir_okay=False, exists=True, path_type=Path)
 _overlap = click.option(
@@ -96,13 +96,9 @@ def _print_authorities(session: Session, response: Any) -> None:
     for each in response.authorities:
         signs = "now" if each.id == response.signer else ""
         if not (signs or each.trusted_until_ms):
-            signs = f"from {_format_time(each.signs_from_ms)}"
-        until = _format_time(each.trusted_until_ms or each.ends_ms)
+            signs = f"from {format_minute(each.signs_from_ms)}"
+        until = format_minute(each.trusted_until_ms or each.ends_ms)
         rows.append([each.name, signs, until])
     empty_message = "no CA exists yet; it is created when the first certificate is requested"
     view = TableView(("CA", "signing", "trusted until"), rows)
     print_result(session, MessageToDict(response), view, *([] if rows else [empty_message]))
-
-
-def _format_time(unix_ms: int) -> str:
-    return f"{datetime.fromtimestamp(unix_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"

@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from kvstore.base.timestamps import rfc3339
 from kvstore.errors import TIMEOUT
 from kvstore.extensions.mesh.quotas.names import usage_key
 from kvstore.extensions.mesh.quotas.records import DAY_MS
@@ -17,7 +18,6 @@ from kvstore.extensions.mesh.quotas.usage import day_of
 from kvstore.extensions.mesh.services.identity import ISSUED_PREFIX
 from kvstore.extensions.mesh.services.retention import delete_old_records
 from kvstore.model.names import USAGE_PREFIX
-from kvstore.model.times import rfc3339
 from kvstore.store.node.maintenance import cleanup
 from tests.support.event_loops import on_loop
 from tests.unit.registry.cluster import registry_cluster
