@@ -24,8 +24,8 @@ WALL = {
 }
 ALLOWED = {
     # Log lines have timestamps, and rotated files are named and deleted by date.
-    "kvstore/server/logging.py": 3,
-    "kvstore/extensions/audit/file.py": 1,
+    "kvstore/server/logging.py": 1,
+    "kvstore/base/log_rotation.py": 2,
     "kvstore/extensions/audit/log.py": 1,
     # The log time in expiry entries timestamps the journal but does not expire anything.
     "kvstore/store/node/lifecycle.py": 1,
