@@ -21,6 +21,7 @@ from kvstore.base.tasks import (
     in_background,
     poll_until,
     running,
+    shielded,
     wait_event,
 )
 
@@ -50,6 +51,7 @@ __all__ = (
     "rotate_log",
     "running",
     "try_addresses",
+    "shielded",
     "wait_event",
     "web_context",
 )
