@@ -51,7 +51,7 @@ def client_modules(root: Path) -> dict[str, Path]:
 
 def copy_source(root: Path, target: Path) -> None:
     """Copies the client's part of the checkout `root` into the directory `target`."""
-    data = [root / name for name in ("LICENSE", "kvstore/moved.txt", "kvstore/py.typed")]
+    data = [root / name for name in ("LICENSE", "kvstore/py.typed")]
     for path in (*client_modules(root).values(), *data, *root.glob("kvstore/pb/*.pyi")):
         copy = target / path.relative_to(root)
         copy.parent.mkdir(parents=True, exist_ok=True)

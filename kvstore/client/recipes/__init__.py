@@ -5,7 +5,7 @@ that most of them build on, and `holder` the handling of leases. See docs/refere
 usage.
 """
 
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from kvstore.client import lazy
 
@@ -59,14 +59,6 @@ if TYPE_CHECKING:
         wait_for_predecessors,
     )
 
-    # Aliases for backward compatibility. At run time, kvstore/moved.txt resolves them lazily.
-    _T = TypeVar("_T")
-    Idle = Sleep
-    Program = RecipeGenerator[_T]
-    line_prefix = queue_prefix
-    strange_answer = unexpected_response
-    wait_turn = wait_for_predecessors
-
 __all__ = (
     "PRIORITY_DEFAULT",
     "UNLIMITED",
@@ -80,7 +72,6 @@ __all__ = (
     "ExclusiveRecipe",
     "Grant",
     "HolderRecipe",
-    "Idle",
     "LeadershipRecipe",
     "Limits",
     "LockRecipe",
@@ -89,7 +80,6 @@ __all__ = (
     "PartitionState",
     "PartitionerRecipe",
     "PartyRecipe",
-    "Program",
     "QueueRecipe",
     "ReadLockRecipe",
     "RecipeGenerator",
@@ -111,17 +101,14 @@ __all__ = (
     "enqueue",
     "health",
     "leader",
-    "line_prefix",
     "move_leader",
     "proclaim",
     "queue_key",
     "queue_prefix",
     "read_tree",
     "resign",
-    "strange_answer",
     "unexpected_response",
     "wait_for_predecessors",
-    "wait_turn",
 )
 
 _MODULES = (

@@ -44,18 +44,13 @@ def imitate_windows() -> None:
 
 def import_everything() -> None:
     import kvstore
-    from kvstore.moved import MODULES, NAMES
 
     absent = {f"kvstore.integrations.{name}" for name in LIBRARIES if not find_spec(name)}
-    current = [each.name for each in pkgutil.walk_packages(kvstore.__path__, "kvstore.")]
-    public = ("kvstore.client", "kvstore.integrations", "kvstore.errors", "kvstore.pb")
-    old = [name for name in (*MODULES, *NAMES) if name.startswith(public)]
-    for name in sorted({*current, *old} - absent):
+    modules = {each.name for each in pkgutil.walk_packages(kvstore.__path__, "kvstore.")}
+    for name in sorted(modules - absent):
         module = import_module(name)
-        aliases = NAMES.get(name, "").split()[::3] if name.startswith(public) else ()
-        for attribute in (*getattr(module, "__all__", ()), *aliases):
+        for attribute in getattr(module, "__all__", ()):
             getattr(module, attribute)
-    assert import_module("kvstore.client.aio.sync") is import_module("kvstore.client.aio.recipes")
     for name in ("raft", "kvstore.testing", "kvstore.server", "kvstore.model.instances"):
         assert find_spec(name) is None, name
 

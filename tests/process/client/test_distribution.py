@@ -73,7 +73,7 @@ def test_client_needs_only_its_dependencies_and_nothing_that_windows_lacks(tmp_p
     sources = {path: ROOT / path.relative_to(tmp_path) for path in tmp_path.rglob("*.py")}
     assert all(copy.read_bytes() == source.read_bytes() for copy, source in sources.items())
     packages = {path.stem for path in (tmp_path / "kvstore").iterdir()} - {"__init__", "py"}
-    assert packages == {"client", "integrations", "errors", "pb", "base", "model", "moved"}
+    assert packages == {"client", "integrations", "errors", "pb", "base", "model"}
     imported = {
         name.partition(".")[0] for path in sources.values() for name in backend.imports_of(path)
     }

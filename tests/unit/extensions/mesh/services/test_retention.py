@@ -11,12 +11,11 @@ from unittest.mock import AsyncMock
 import pytest
 
 from kvstore.errors import TIMEOUT
-from kvstore.extensions.mesh.quotas.names import usage_key
+from kvstore.extensions.mesh.quotas.names import USAGE_PREFIX, usage_key
 from kvstore.extensions.mesh.quotas.records import DAY_MS
 from kvstore.extensions.mesh.quotas.usage import day_of
 from kvstore.extensions.mesh.services.identity import ISSUED_PREFIX
 from kvstore.extensions.mesh.services.retention import delete_old_records
-from kvstore.model.names import USAGE_PREFIX
 from kvstore.model.times import rfc3339
 from kvstore.store.node.maintenance import cleanup
 from tests.support.event_loops import on_loop
