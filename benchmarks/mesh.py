@@ -162,7 +162,7 @@ class Pair:
 
     def begin(self) -> None:
         """Starts `payment` and then `order`."""
-        calls = ((), (f"--calls={self._names[0]}",))
+        calls = ((), (f"--upstreams={self._names[0]}",))
         for name, port, more in zip(self._names, self.ports, calls, strict=True):
             self.agents.append(self._start(name, port, *more, *self._flags))
             await_up(self._endpoints, name)

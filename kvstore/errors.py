@@ -240,8 +240,3 @@ def lookup(code: int, message: str) -> EtcdError | None:
     if entry is None and message.startswith("rpc error: "):
         entry = CATALOGUE.get(message.partition(_LONG_FORM)[2])
     return entry
-
-
-# Aliases for backward compatibility.
-STANDS_ASIDE = MEMBER_FENCED
-DISK_HANGS = DISK_STALLED

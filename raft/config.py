@@ -35,7 +35,7 @@ class Config:
     max_inflight_appends: int = INFLIGHT_APPENDS_MAX
     max_inflight_bytes: int = INFLIGHT_BYTES_MAX
     max_uncommitted_bytes: int = UNCOMMITTED_BYTES_MAX
-    write_patience_timeouts: int = WRITE_STALL_TIMEOUTS
+    write_stall_timeouts: int = WRITE_STALL_TIMEOUTS
     votes_from_term: int = 0
     """The node votes only for candidates whose last entry has at least this term. Set it if the
     node may have lost its log: all such candidates have every entry that it helped to commit."""
@@ -60,7 +60,7 @@ class Config:
             "max_inflight_appends",
             "max_inflight_bytes",
             "max_uncommitted_bytes",
-            "write_patience_timeouts",
+            "write_stall_timeouts",
         ):
             if getattr(self, name) < 1:
                 raise ValueError(f"{name} must be at least 1")

@@ -28,10 +28,8 @@ from raft.state import State
 from raft.types import NO_NODE, Role
 
 __all__ = (
-    "abstain",
     "campaign",
     "count_own_vote",
-    "give_up_leader",
     "handle_pre_vote",
     "handle_pre_vote_reply",
     "handle_timeout_now",
@@ -207,12 +205,3 @@ def handle_timeout_now(state: State, message: TimeoutNow) -> None:
     """Follower: campaigns immediately, because the leader is transferring leadership."""
     if message.sender == state.leader_id:
         campaign(state, forced=True)
-
-
-# Aliases for backward compatibility.
-give_up_leader = report_leader_lost
-
-
-def abstain(state: State, abstains: bool) -> None:
-    """Alias of `suppress_campaigns`."""
-    suppress_campaigns(state, abstains)

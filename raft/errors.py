@@ -13,7 +13,6 @@ from enum import Enum
 
 __all__ = (
     "ConfChangeInvalid",
-    "ConfChangeRefused",
     "ConfChangeRejected",
     "DropReason",
     "InvariantBroken",
@@ -21,9 +20,7 @@ __all__ = (
     "NotLeader",
     "ProposalDropped",
     "RaftError",
-    "RefusalReason",
     "RejectReason",
-    "TransferRefused",
     "TransferRejected",
     "WireError",
 )
@@ -98,9 +95,3 @@ class InvariantBroken(RaftError):
 
 class LogLost(InvariantBroken):
     """This node lacks entries that it has acknowledged to the current leader."""
-
-
-# Aliases for backward compatibility.
-RefusalReason = RejectReason
-ConfChangeRefused = ConfChangeRejected
-TransferRefused = TransferRejected

@@ -31,15 +31,7 @@ from raft.state import State
 from raft.types import NO_NODE, Role
 
 __all__ = (
-    "asks_for_client",
-    "beat",
     "committed_after",
-    "committed_behind",
-    "feed_askers",
-    "feed_for_client",
-    "feed_learners",
-    "feed_waiting_learners",
-    "got_from_others",
     "next_heartbeat_targets",
     "record_client_wait",
     "record_relayed_entries",
@@ -160,18 +152,3 @@ def take_committed(state: State, message: Append) -> None:
     if state.leader_id != NO_NODE and state.ticks >= state.report_at:
         state.report_at = state.ticks + state.config.election_ticks // 2
         acknowledge(state, state.leader_id, last_new)
-
-
-# Aliases for backward compatibility.
-feed_askers = replicate_to_waiting_learners
-asks_for_client = record_client_wait
-got_from_others = record_relayed_entries
-feed_waiting_learners = replicate_to_waiting_learners
-feed_for_client = replicate_for_client
-beat = next_heartbeat_targets
-committed_behind = committed_after
-
-
-def feed_learners(state: State, most: int) -> None:
-    """Alias of `replicate_to_learners`."""
-    replicate_to_learners(state, most)

@@ -12,7 +12,6 @@ __all__ = (
     "ENTRY_MEMORY_BYTES",
     "ENTRY_OVERHEAD_BYTES",
     "FORWARDED_READ_TIMEOUTS",
-    "HEIR_PAUSE_TICKS",
     "INFLIGHT_APPENDS_MAX",
     "INFLIGHT_BYTES_MAX",
     "LEARNER_BEATS_PER_TIMEOUT",
@@ -22,7 +21,6 @@ __all__ = (
     "UNCOMMITTED_BYTES_MAX",
     "UNCOMMITTED_BYTES_MIN",
     "WIRE_INTEGER_MAX",
-    "WRITE_PATIENCE_TIMEOUTS",
     "WRITE_STALL_TIMEOUTS",
 )
 
@@ -86,8 +84,3 @@ WIRE_INTEGER_MAX: Final = 2**64 - 1
 CAMPAIGN_STAGGER_TICKS: Final = 2
 """The stagger between the campaigns of voters that have lost their leader. They detect the loss up
 to one tick apart, and an election takes less than another tick."""
-
-
-# Aliases for backward compatibility.
-WRITE_PATIENCE_TIMEOUTS: Final = WRITE_STALL_TIMEOUTS
-HEIR_PAUSE_TICKS: Final = CAMPAIGN_STAGGER_TICKS

@@ -70,13 +70,11 @@ class RaftLog:
         commit: int,
         applied: int,
         unloaded: UnloadedLog | None = None,
-        filed: UnloadedLog | None = None,  # alias of `unloaded`
     ) -> None:
         """Restores a log from disk. Raises InvariantBroken if its parts are inconsistent.
 
         `unloaded` describes the part of the log up to `base` that is in the caller's files, if any.
         """
-        unloaded = unloaded or filed
         self.base_index, self.base_term = base
         self._terms = Terms(base) if unloaded is None else Terms(unloaded.floor, unloaded.terms)
         floor = self._terms.floor[0]
@@ -386,17 +384,6 @@ class RaftLog:
         self._slice = None
         self.unresolved.clear()
         self.commit = self.applying = self.stable = self.in_flight = self.last_index = index
-
-    # -- aliases for backward compatibility
-
-    @property
-    def handed(self) -> int:
-        """Alias of `applying`."""
-        return self.applying
-
-    @handed.setter
-    def handed(self, value: int) -> None:
-        self.applying = value
 
 
 def cut_slice(entries: list[Entry], begin: int, max_bytes: int) -> tuple[list[Entry], int]:

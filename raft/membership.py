@@ -105,17 +105,17 @@ def is_in_doubt(state: State) -> bool:
     return bool(unresolved) and unresolved[0] > state.log.commit
 
 
-def voters_in_doubt(state: State, except_removal_of: int, filed: list[Entry]) -> bool:
+def voters_in_doubt(state: State, except_removal_of: int, unloaded: list[Entry]) -> bool:
     """Returns whether a possibly committed change (R16) alters the voters.
 
-    The removal of `except_removal_of` is ignored. A change that is neither in memory nor in `filed`
+    The removal of `except_removal_of` is ignored. A change that is neither in memory nor in `unloaded`
     is assumed to alter them.
     """
     if not is_in_doubt(state):
         return False
     log = state.log
     for index in log.unresolved:
-        entries = filed if index <= log.base_index else log.slice_from(index, 0)[0]
+        entries = unloaded if index <= log.base_index else log.slice_from(index, 0)[0]
         entry = next((each for each in entries if each.index == index and log.holds(each)), None)
         if entry is None:
             return True

@@ -109,7 +109,6 @@ class RaftNode:
         entries: Sequence[Entry],
         applied: int,
         unloaded: UnloadedLog | None = None,
-        filed: UnloadedLog | None = None,  # alias of `unloaded`
     ) -> None:
         """Restores a node from its persisted state, as a follower.
 
@@ -121,7 +120,7 @@ class RaftNode:
         is invalid.
         """
         log = RaftLog(
-            snapshot, entries, commit=hard_state.commit, applied=applied, unloaded=unloaded or filed
+            snapshot, entries, commit=hard_state.commit, applied=applied, unloaded=unloaded
         )
         self._state = State(config, hard_state, confchange.checked(conf), log)
         self._last_hard_state = hard_state
@@ -499,12 +498,12 @@ class RaftNode:
         log = self._state.log
         return [index for index in log.unresolved if index <= log.base_index]
 
-    def voters_in_doubt(self, except_removal_of: int, filed: list[Entry]) -> bool:
+    def voters_in_doubt(self, except_removal_of: int, unloaded: list[Entry]) -> bool:
         """Like `conf_in_doubt`, but only for changes of voters other than the given removal.
 
-        `filed` contains the entries at `unloaded_conf_changes`.
+        `unloaded` contains the entries at `unloaded_conf_changes`.
         """
-        return membership.voters_in_doubt(self._state, except_removal_of, filed)
+        return membership.voters_in_doubt(self._state, except_removal_of, unloaded)
 
     @property
     def pending_snapshot(self) -> SnapshotMeta | None:
@@ -537,46 +536,3 @@ class RaftNode:
             peer: PeerProgress(p.match, p.next, p.state.name, p.recent_active)
             for peer, p in self._state.progress.items()
         }
-
-    # -- aliases for backward compatibility
-
-    def feed_learners(self, most: int) -> None:
-        """Alias of `replicate_to_learners`."""
-        self.replicate_to_learners(most)
-
-    def committed_behind(self, peer: int, index: int, term: int) -> Append | None:
-        """Alias of `committed_after`."""
-        return self.committed_after(peer, index, term)
-
-    def give_up_leader(self) -> None:
-        """Alias of `report_leader_lost`."""
-        self.report_leader_lost()
-
-    def abstain(self, abstains: bool) -> None:
-        """Alias of `suppress_campaigns`."""
-        self.suppress_campaigns(abstains)
-
-    @property
-    def offered(self) -> bool:
-        """Alias of `sent_timeout_now`."""
-        return self.sent_timeout_now
-
-    @property
-    def learners_wait(self) -> bool:
-        """Alias of `has_lagging_learners`."""
-        return self.has_lagging_learners
-
-    @property
-    def disk_hangs(self) -> bool:
-        """Alias of `disk_stalled`."""
-        return self.disk_stalled
-
-    @property
-    def filed_conf_changes(self) -> list[int]:
-        """Alias of `unloaded_conf_changes`."""
-        return self.unloaded_conf_changes
-
-    @property
-    def wanted_snapshot(self) -> SnapshotMeta | None:
-        """Alias of `pending_snapshot`."""
-        return self.pending_snapshot

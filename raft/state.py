@@ -33,7 +33,7 @@ from raft.types import (
     SnapshotMeta,
 )
 
-__all__ = ("Feeding", "LearnerSchedule", "ReadQueue", "State")
+__all__ = ("LearnerSchedule", "ReadQueue", "State")
 
 
 class ReadQueue:
@@ -438,7 +438,7 @@ class State:
     @property
     def write_timeout_ticks(self) -> int:
         """The number of ticks after which a write is considered stalled."""
-        return self.config.write_patience_timeouts * self.config.election_ticks
+        return self.config.write_stall_timeouts * self.config.election_ticks
 
     @property
     def disk_stalled(self) -> bool:
@@ -469,68 +469,3 @@ class State:
     def hard_state(self) -> HardState:
         """Returns the state that must be durable before `messages_after_persist` are sent."""
         return HardState(self.term, self.vote, self.log.commit)
-
-    # -- aliases for backward compatibility
-
-    @property
-    def now(self) -> list[Message]:
-        """Alias of `messages`."""
-        return self.messages
-
-    @now.setter
-    def now(self, value: list[Message]) -> None:
-        self.messages = value
-
-    @property
-    def after(self) -> list[Message]:
-        """Alias of `messages_after_persist`."""
-        return self.messages_after_persist
-
-    @after.setter
-    def after(self, value: list[Message]) -> None:
-        self.messages_after_persist = value
-
-    @property
-    def feeding(self) -> LearnerSchedule:
-        """Alias of `learner_schedule`."""
-        return self.learner_schedule
-
-    @feeding.setter
-    def feeding(self, value: LearnerSchedule) -> None:
-        self.learner_schedule = value
-
-    @property
-    def offered(self) -> bool:
-        """Alias of `sent_timeout_now`."""
-        return self.sent_timeout_now
-
-    @offered.setter
-    def offered(self, value: bool) -> None:
-        self.sent_timeout_now = value
-
-    @property
-    def abstains(self) -> bool:
-        """Alias of `campaigns_suppressed`."""
-        return self.campaigns_suppressed
-
-    @abstains.setter
-    def abstains(self, value: bool) -> None:
-        self.campaigns_suppressed = value
-
-    @property
-    def fired_beat(self) -> bool:
-        """Alias of `fired_heartbeat`."""
-        return self.fired_heartbeat
-
-    @fired_beat.setter
-    def fired_beat(self, value: bool) -> None:
-        self.fired_heartbeat = value
-
-    @property
-    def disk_hangs(self) -> bool:
-        """Alias of `disk_stalled`."""
-        return self.disk_stalled
-
-
-# Aliases for backward compatibility.
-Feeding = LearnerSchedule

@@ -20,10 +20,6 @@ from raft.types import NO_NODE, Role
 
 __all__ = (
     "abort_late_transfer",
-    "give_up_late_transfer",
-    "hand_over_if_level",
-    "leave_hung_disk",
-    "leave_slow_disk",
     "retire_when_known",
     "send_timeout_now_if_caught_up",
     "transfer_if_disk_slow",
@@ -106,10 +102,3 @@ def retire_when_known(state: State) -> None:
     hand_over = TimeoutNow(state.id, successor, state.term)
     state.become_follower(state.term, NO_NODE)
     state.messages.append(hand_over)
-
-
-# Aliases for backward compatibility.
-hand_over_if_level = send_timeout_now_if_caught_up
-give_up_late_transfer = abort_late_transfer
-leave_hung_disk = transfer_if_disk_stalled
-leave_slow_disk = transfer_if_disk_slow

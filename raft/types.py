@@ -21,7 +21,6 @@ __all__ = (
     "Entry",
     "EntryKind",
     "Fetch",
-    "Filed",
     "HardState",
     "ReadState",
     "Role",
@@ -155,7 +154,3 @@ class ConfChange(NamedTuple):
             raise ValueError(f"a configuration change of {len(data)} bytes is too short")
         kind, node_id = _CONF_CHANGE_HEAD.unpack_from(data)
         return cls(ConfChangeKind(kind), node_id, data[_CONF_CHANGE_HEAD.size :])
-
-
-# Aliases for backward compatibility.
-Filed = UnloadedLog

@@ -13,18 +13,3 @@ def cpu_quota(root: Path = Path("/")) -> float | None:
         return None if quota == "max" else int(quota) / int(period)
     except OSError, IndexError, ValueError:
         return None
-
-
-def has_cpu_quota(root: Path = Path("/")) -> bool:
-    """Returns whether this process has a CPU quota. Kept for backward compatibility."""
-    return cpu_quota(root) is not None
-
-
-class BusyPolling:
-    """Kept for backward compatibility. It was a hint without a result, and has no effect."""
-
-    def __init__(self, loop: object, wal_idle: object) -> None:
-        """Ignores its arguments."""
-
-    def wrote(self) -> None:
-        """Does nothing."""

@@ -99,12 +99,9 @@ def ignored(
     reason: str,
     *,
     aliases: tuple[str, ...] = (),
-    is_extension: bool = False,
     choices: tuple[str, ...] = (),
 ) -> Flag:
-    return Flag(
-        name, type, default, help, FlagSupport.IGNORED, reason, aliases, is_extension, choices
-    )
+    return Flag(name, type, default, help, FlagSupport.IGNORED, reason, aliases, choices=choices)
 
 
 def unsupported(

@@ -221,7 +221,7 @@ class Metrics(Collector):
             registry=registry,
         )
         self.event_loop_stalls = Counter(
-            "kvstore_long_loop_turns_total",
+            "kvstore_event_loop_stalls_total",
             "The total number of event loop iterations that took more than 50 ms.",
             registry=registry,
         )

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import click
 
-from kvstore.cli.options import RenamedOption
 from kvstore.server import environment
 from kvstore.server.local import LocalCluster, certificates, make_secrets_keys
 from kvstore.server.local_ports import (
@@ -45,8 +44,6 @@ _SECRETS_VARIABLE = "KVSTORE_SECRETS_KEY_FILE"
 @click.option(
     "--frontends",
     is_flag=True,
-    cls=RenamedOption,
-    old_name="--doors",
     help="Also serve these APIs: "
     + ", ".join(f"{each.title} (port {each.number})" for each in REGISTRY_APIS.values())
     + ".",

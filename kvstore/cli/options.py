@@ -6,7 +6,6 @@ and `=false`, and `-w=json` is equivalent to `-wjson`.
 
 from __future__ import annotations
 
-import copy
 import os
 import signal
 import threading
@@ -36,7 +35,6 @@ def with_exit_code(error: click.UsageError, exit_code: int) -> click.UsageError:
     if isinstance(error, click.NoSuchOption) and error.ctx is not None:
         params = error.ctx.command.get_params(error.ctx)
         names = [name for each in params for name in each.opts if name.startswith("--")]
-        names = [name for name in names if name not in _old_names(params)]
         name = error.option_name
         error = click.UsageError(f"No such option {name!r}.{_suggestion(name, names)}", error.ctx)
     error.exit_code = exit_code  # type: ignore[misc]  # a class variable without need
@@ -84,30 +82,6 @@ class _Duration(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # gen
 
 
 DURATION = _Duration()
-
-
-class RenamedOption(click.Option):
-    """An option that also accepts its former name, which help and error messages do not show."""
-
-    def __init__(self, *arguments: Any, old_name: str, **attributes: Any) -> None:
-        super().__init__(*arguments, **attributes)
-        self.old_name = old_name
-        self.opts = [*self.opts, old_name]
-
-    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        return click.Option.get_help_record(self._without_old_name(), ctx)
-
-    def get_error_hint(self, ctx: Any) -> str:
-        return click.Option.get_error_hint(self._without_old_name(), ctx)
-
-    def _without_old_name(self) -> click.Option:
-        option = copy.copy(self)
-        option.opts = self.opts[:-1]
-        return option
-
-
-def _old_names(params: Iterable[click.Parameter]) -> set[str]:
-    return {each.old_name for each in params if isinstance(each, RenamedOption)}
 
 
 class GlobalOption(click.Option):
@@ -342,12 +316,6 @@ class _GoFlags(click.Command):
         except click.UsageError as error:
             raise with_exit_code(error, self.usage_exit_code) from None
 
-    def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
-        hidden = _old_names(self.params)
-        return [
-            item for item in super().shell_complete(ctx, incomplete) if item.value not in hidden
-        ]
-
     def get_short_help_str(self, limit: int = 0) -> str:
         """Returns the first line of the help without truncating it; the command list wraps it."""
         return super().get_short_help_str(max(limit, _SHORT_HELP_MAX))
@@ -443,18 +411,9 @@ class ClientGroup(_GoFlags, click.Group):
 
     command_class = ClientCommand
 
-    def __init__(
-        self,
-        *arguments: Any,
-        aliases: Mapping[str, str] | None = None,
-        modules: Sequence[str] = (),
-        **attributes: Any,
-    ) -> None:
-        """`aliases` maps former subcommand names, which help does not show, to current ones.
-        `modules` add subcommands when imported, which happens only until the requested one exists.
-        """
+    def __init__(self, *arguments: Any, modules: Sequence[str] = (), **attributes: Any) -> None:
+        """`modules` add subcommands when imported, which stops once the requested one exists."""
         super().__init__(*arguments, **attributes)
-        self._aliases = aliases or {}
         self._modules = modules
 
     def _load(self, until: str = "") -> None:
@@ -465,15 +424,11 @@ class ClientGroup(_GoFlags, click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         self._load(until=cmd_name)
-        command = super().get_command(ctx, self._aliases.get(cmd_name, cmd_name))
-        if command is not None and cmd_name in self._aliases:
-            command = copy.copy(command)
-            command.hidden = True
-        return command
+        return super().get_command(ctx, cmd_name)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         self._load()
-        return sorted([*super().list_commands(ctx), *self._aliases])
+        return super().list_commands(ctx)
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -485,8 +440,7 @@ class ClientGroup(_GoFlags, click.Group):
             if self.get_command(ctx, full) is not None:
                 args = [full, *args[1:]]
         if self.get_command(ctx, args[0]) is None and not ctx.resilient_parsing:
-            names = [name for name in self.list_commands(ctx) if name not in self._aliases]
-            error = no_such_command(args[0], names, ctx)
+            error = no_such_command(args[0], self.list_commands(ctx), ctx)
             raise with_exit_code(error, self.usage_exit_code)
         return super().resolve_command(ctx, args)
 

@@ -124,11 +124,6 @@ class TlsError(ConnectError):
     permanent = True
     """Whether the failure is permanent, so that retries fail until the configuration changes."""
 
-    @property
-    def lasting(self) -> bool:
-        """Alias of `permanent` for backward compatibility."""
-        return self.permanent
-
     @lasting.setter
     def lasting(self, value: bool) -> None:
         self.permanent = value

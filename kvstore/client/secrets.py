@@ -14,7 +14,7 @@ from kvstore.client.operations import delete as delete_key
 from kvstore.client.values import DeleteResult
 from kvstore.pb import secrets_pb2 as pb
 
-__all__ = ("delete", "get", "put", "reencrypt", "reseal", "secrets")
+__all__ = ("delete", "get", "put", "reencrypt", "secrets")
 
 _PREFIX = "/kvstore/secrets/"
 
@@ -74,6 +74,3 @@ def reencrypt(*, timeout: float | None = None) -> Unary[int]:
         lambda response: int(response.resealed),
         timeout,
     )
-
-
-reseal = reencrypt  # alias for backward compatibility

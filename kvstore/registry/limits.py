@@ -51,8 +51,6 @@ EXPIRY_WAKE_S: Final = 0.003
 """Time for which the leader collects new and recovered instances before it processes them."""
 EXPIRY_SLEEP_MIN_S: Final = 0.001
 """The resolution of the event loop's timers."""
-STANDSTILL_S: Final = 1.0
-"""Unused; retained for backward compatibility. A paused process counts as a stall."""
 EXPIRY_RETRY_S: Final = 0.5
 """Delay after a batch could not be proposed."""
 WRITE_BATCH_ITEMS: Final = 100
@@ -149,6 +147,3 @@ LOST_SERVICES_MAX: Final = 1_000
 """The maximum value of `kvstore_services_lost`."""
 SCRAPE_PARSES_MAX: Final = 1_000
 """Instances that one scrape may parse, which blocks the event loop for up to 30 ms."""
-
-# Unused, and retained for backward compatibility.
-CHANGE_ATTEMPTS: Final = 6

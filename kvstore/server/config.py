@@ -122,8 +122,6 @@ def build_config(settings: Settings) -> ServerConfig:
         notes.append(f"{settings.origin('logger')} has no effect; use log-format instead")
     else:
         _one_of(settings, "logger", ("zap",))
-    if "transport" in settings.explicit:
-        _one_of(settings, "transport", ("auto", "grpcio", "http2", "native"))
     # Client listeners: gRPC, HTTP, DNS, and those of the extensions.
     client_urls = _listen_urls(settings, "listen-client-urls")
     reject_if(not client_urls, "--listen-client-urls must contain at least one URL")

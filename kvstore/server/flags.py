@@ -489,14 +489,6 @@ _SAFETY = (
         "Path to a YAML configuration file, which overrides flags and environment variables.",
     ),
     implemented("version", BOOL, "false", "Print the version and exit."),
-    ignored(
-        "transport",
-        TEXT,
-        "",
-        "gRPC server implementation: auto, grpcio, http2 or native.",
-        "there is only one implementation",
-        is_extension=True,
-    ),
     implemented(
         "stop-on-stdin-eof",
         BOOL,

@@ -123,7 +123,7 @@ def test_proxy_is_reloaded_when_instances_change(proxy: str, tmp_path: Path) -> 
         subprocess.run([*on_change, "--once"], check=True, timeout=30)
 
         stack.callback(stop_haproxy, tmp_path)
-        for command in (start, [*on_change, "--quiet=50ms", "--", *reload]):
+        for command in (start, [*on_change, "--debounce=50ms", "--", *reload]):
             process = subprocess.Popen(command)
             stack.callback(process.wait, 30)
             stack.callback(process.terminate)

@@ -96,7 +96,6 @@ CORE_INTERFACE = {
     "kvstore.base.parsing.fast_json",
     "kvstore.base.flag",
     "kvstore.base.parsing.go_values",
-    "kvstore.base.metric_aliases",
     "kvstore.base.metrics",
     "kvstore.base.protobuf_wire",
     "kvstore.base.sanitize",

@@ -13,7 +13,7 @@ from kvstore.base.parsing.go_values import parse_list
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError
 from kvstore.cli.grpc_log import importing_grpc
-from kvstore.cli.options import DURATION, ClientCommand, RenamedOption
+from kvstore.cli.options import DURATION, ClientCommand
 from kvstore.cli.service_output.present import now_ms
 from kvstore.model.names import ValidationError, check_label
 
@@ -40,8 +40,6 @@ _EXAMPLES = (
 @click.option(
     "--only-labeled",
     is_flag=True,
-    cls=RenamedOption,
-    old_name="--only-labelled",
     help="With --register: only Services with the label kvstore.register=true.",
 )
 @click.option(

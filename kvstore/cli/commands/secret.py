@@ -15,7 +15,6 @@ from kvstore.cli.printers import emit
 
 @click.group(
     cls=ClientGroup,
-    aliases={"reseal": "reencrypt"},
     examples=("kvstore secret put db-password", "kvstore secret get db-password"),
 )
 def secret() -> None:

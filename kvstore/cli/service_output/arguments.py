@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from kvstore.cli.exits import bad_args
-from kvstore.cli.options import Decorator, RenamedOption, global_values, with_options
+from kvstore.cli.options import Decorator, global_values, with_options
 from kvstore.client.registry.instances import Health, Selection
 from kvstore.model.fields import DEFAULT_NAMESPACE
 
@@ -64,8 +64,6 @@ def _filter_options(*, all_suffix: str = "", healthy_suffix: str = "") -> Decora
             click.option(
                 "--prefer-healthy",
                 is_flag=True,
-                cls=RenamedOption,
-                old_name="--healthy-or-else-all",
                 help="Select routable instances, or all instances if none is routable.",
             ),
             click.option(

@@ -78,8 +78,6 @@ class Watch(Updates[WatchResponse]):
         """The error that is currently interrupting the watch, or None if it is connected."""
         return self._last_error if self._reader.failures else None
 
-    trouble = current_error  # alias for backward compatibility
-
     @property
     def next_revision(self) -> int:
         """The first revision not yet received from the server.

@@ -86,15 +86,9 @@ if TYPE_CHECKING:
     )
     from kvstore.client.registry.view import Change, View
 
-    Acknowledged = AckSummary
-    Finding = RuleResult
-    Guard = SelfPreservationState
-    Stray = InvalidEntry
-
 __all__ = (
     "AckResult",
     "AckSummary",
-    "Acknowledged",
     "AsyncChannelPool",
     "AsyncRegistration",
     "AsyncRegistry",
@@ -116,9 +110,7 @@ __all__ = (
     "DrainResult",
     "Explanation",
     "Failure",
-    "Finding",
     "GrpcCheck",
-    "Guard",
     "HEALTHY",
     "Health",
     "HeartbeatResult",
@@ -162,7 +154,6 @@ __all__ = (
     "SettingsResult",
     "Status",
     "StatusResult",
-    "Stray",
     "Subscriber",
     "TcpCheck",
     "Update",
@@ -175,14 +166,6 @@ __all__ = (
     "to_json",
 )
 
-_ALIASES = {
-    "Acknowledged": "AckSummary",
-    "Finding": "RuleResult",
-    "Guard": "SelfPreservationState",
-    "Stray": "InvalidEntry",
-}
-"""Former names, for backward compatibility."""
-
 _MODULES = (
     *("values", "results", "errors", "view", "balancers", "breaker", "bulkhead", "deadlines"),
     *("failures", "limiter", "outliers", "retries", "registration", "channels", "blocking", "aio"),
@@ -190,7 +173,7 @@ _MODULES = (
 
 
 def __getattr__(name: str) -> Any:
-    return lazy.find(__name__, _ALIASES.get(name, name), *_MODULES)
+    return lazy.find(__name__, name, *_MODULES)
 
 
 def __dir__() -> list[str]:

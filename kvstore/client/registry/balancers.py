@@ -180,8 +180,6 @@ class LeastRequests(Balancer):
         """Returns the number of in-flight requests to the instance `id`."""
         return self._in_flight[id]
 
-    under_way = in_flight  # alias for backward compatibility
-
     def _load(self, instance: Instance) -> float:
         return (self._in_flight[instance.id] + 1) / (instance.weight or 0.001)
 

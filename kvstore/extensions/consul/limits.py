@@ -53,9 +53,6 @@ WATCH_BATCH_MESSAGES: Final = 100
 WATCH_BATCH_BYTES: Final = 1024 * 1024
 """Size of one batch read from a watch stream."""
 
-CACHED_RESPONSES_MAX: Final = 64
-CACHED_RESPONSE_BYTES_MAX: Final = 1024 * 1024
-"""Unused: the size of the shared cache is limited by `kvstore.registry.limits.CACHE_BYTES_MAX`."""
 CACHED_ROW_BYTES: Final = 450
 """Estimated memory of a cached row in addition to its JSON."""
 PARSED_ROW_FACTOR: Final = 4
@@ -121,10 +118,6 @@ ACL_SWEEP_RECORDS: Final = 100
 """How often a write also looks for expired tokens, and how many it removes."""
 ACL_QUESTIONS_MAX: Final = 10_000
 """Maximum number of permissions in one query."""
-
-# Unused, and retained for backward compatibility.
-CHANGE_ATTEMPTS: Final = 10
-NODE_ATTEMPTS: Final = 6
 
 
 # ---- the local agent -----------------------------------------------------------------------------

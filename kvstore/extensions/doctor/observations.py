@@ -17,13 +17,11 @@ class MetricSamples:
         """Raises ValueError unless `text` is in the Prometheus format."""
         from prometheus_client.parser import text_string_to_metric_families
 
-        from kvstore.base.metric_aliases import with_aliases
-
         self.text = text
         self._samples: dict[str, list[tuple[Mapping[str, str], float]]] = {}
         # The gRPC counters are most of the lines, and no check uses them.
         lines = (line for line in text.split("\n") if line.startswith(("etcd_", "kvstore_")))
-        for family in with_aliases(text_string_to_metric_families("\n".join(lines))):
+        for family in text_string_to_metric_families("\n".join(lines)):
             for sample in family.samples:
                 if math.isfinite(sample.value):
                     self._samples.setdefault(sample.name, []).append((sample.labels, sample.value))

@@ -14,7 +14,6 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from kvstore.base.extension import installed
-from kvstore.base.metric_aliases import with_aliases
 from kvstore.base.metrics import Metrics
 from kvstore.base.network.origins import OriginPolicy
 from kvstore.base.versions import build_id
@@ -146,7 +145,7 @@ class _Endpoints:
             # The first scrape starts the key count. For a small store it finishes within this
             # delay.
             await asyncio.sleep(_KEY_COUNT_WAIT_S)
-        return self._exposition.respond(request, with_aliases(self._metrics.registry.collect()))
+        return self._exposition.respond(request, self._metrics.registry.collect())
 
 
 def _redacted_command_line() -> list[str]:

@@ -118,7 +118,7 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
         lambda node, _: node.maintenance.disk.free_bytes,
     ),
     (
-        "kvstore_stands_aside",
+        "kvstore_member_fenced",
         (
             "1 if this member has stopped participating in the cluster because its disk is full "
             "or stalled."
@@ -126,7 +126,7 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
         lambda node, _: node.maintenance.disk.fenced,
     ),
     (
-        "kvstore_disk_hangs",
+        "kvstore_disk_stalled",
         "1 if disk operations on this member are stalled.",
         lambda node, _: node.maintenance.disk.problem is DISK_STALLED,
     ),

@@ -191,7 +191,7 @@ class MemberRuntime:
                 opened.member_id,
                 election_ticks=self.timing.election_ticks,
                 pre_vote=config.pre_vote,
-                write_patience_timeouts=self.timing.disk_stall_timeouts,
+                write_stall_timeouts=self.timing.disk_stall_timeouts,
                 votes_from_term=start.votes_from_term,
                 repair_term=start.repair_term,
                 random=host.below,

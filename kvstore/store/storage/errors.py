@@ -22,9 +22,6 @@ REPLACE = (
 """The remedy for a member that has lost acknowledged data. `node.replacing` builds the full command
 when the ID is known."""
 
-REPLACE_MEMBER = f"Do not edit or truncate the log. {REPLACE}"
-"""The remedy for a member whose log is unreadable and cannot be repaired."""
-
 REPAIRED_AT_START = "Do not edit or truncate the log; start the member, which repairs it."
 OTHER_VERSION = "Run the kvstore version that wrote it."
 

@@ -152,7 +152,7 @@ def test_only_connections_of_denied_clients_are_closed(cluster: Cluster, tmp_pat
         until(lambda: "payment-0 is UP" in agents[0].log(), "payment is UP", timeout_s=30.0)
         address_files = {name: tmp_path / f"{name}.place" for name in ("order", "cart")}
         for (name, address_file), port in zip(address_files.items(), others, strict=True):
-            flags = (f"--service={name}", f"--port={port}", "--mesh", "--calls=payment", "--")
+            flags = (f"--service={name}", f"--port={port}", "--mesh", "--upstreams=payment", "--")
             command = (sys.executable, "-S", "-c", CALLER, str(address_file))
             agents.append(Agent(tmp_path / name, cluster.endpoints, *flags, *command))
         until(

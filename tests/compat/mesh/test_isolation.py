@@ -96,7 +96,7 @@ class Host:
         listed = f"--host-ports={APPLICATION},{SIDECAR},{DATABASE}"
         self.guest = self.start("guest", "--port=80", "--transparent", f"--run-as={GUEST}", listed)
         self.payment = self.start(
-            "payment", f"--port={APPLICATION}", f"--calls=payment:{APPLICATION}"
+            "payment", f"--port={APPLICATION}", f"--upstreams=payment:{APPLICATION}"
         )
 
     def start(self, service: str, *flags: str) -> Agent:

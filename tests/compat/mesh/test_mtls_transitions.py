@@ -94,7 +94,7 @@ class Mesh:
         payment = Agent(directory / "payment", first, "--service=payment", *ports, *command)
         stack.callback(payment.stop)
         until(lambda: "is UP" in payment.log(), "payment is UP")
-        flags = ("--service=order", f"--port={own}", "--mesh", "--calls=payment", "--drain=1s")
+        flags = ("--service=order", f"--port={own}", "--mesh", "--upstreams=payment", "--drain=1s")
         order = Agent(directory / "order", second, *flags, "--", "sh", "-c", CALLER)
         stack.callback(order.stop)
         until(lambda: order.output().endswith("\n"), "order has started")
@@ -231,7 +231,8 @@ def test_no_request_fails(site: Mesh, for_namespace: bool) -> None:
 def test_an_unresponsive_proxy_fails_no_requests_of_others(site: Mesh) -> None:
     from envoy.service.discovery.v3.ads_pb2_grpc import AggregatedDiscoveryServiceStub
     from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest
-    from kvstore.mesh.envoy.resources import ResourceType
+
+    from kvstore.extensions.mesh.envoy.resources import ResourceType
 
     site.apply("DISABLE")
     site.wait_for("DISABLE")

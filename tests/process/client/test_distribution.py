@@ -274,7 +274,7 @@ def test_both_distributions_behave_as_documented(
     def check_server() -> None:
         code = (
             "from kvstore.testing import TemporaryCluster\n"
-            "from kvstore.mesh import model\n"
+            "from kvstore.extensions.mesh.resources import model\n"
             "with TemporaryCluster() as cluster: cluster.client(timeout=60).put('key', 'value')"
         )
         run(python, "-I", "-c", code)

@@ -359,7 +359,7 @@ def elect_command(site):
 
 @case(REGISTRY + "Watch")
 def on_change_agent(site):
-    command = ("named", "--quiet=10ms", "--", "sh", "-c", "grep -o '10[.]0[.]0[.][0-9]*'")
+    command = ("named", "--debounce=10ms", "--", "sh", "-c", "grep -o '10[.]0[.]0[.][0-9]*'")
     process = run(site, "on-change", *command, subcommand=("service", "on-change"))
     return showing(site, lambda: last_line(process).rpartition(".")[2])
 

@@ -116,7 +116,7 @@ def test_leadership_moves_while_the_leader_disk_hangs(tmp_path: Path) -> None:
         assert json.loads(http_get(hung, "/health")[1])["reason"] == problem
         assert http_get(hung, "/livez")[0] == 200
         assert http_get(hung, "/readyz")[0] == 503
-        assert "\nkvstore_disk_hangs 1" in http_get(hung, "/metrics")[1]
+        assert "\nkvstore_disk_stalled 1" in http_get(hung, "/metrics")[1]
         assert rpc.get("before", serializable=True) == b"x"
         hangs.unlink()
         until(lambda: put_error(rpc) is None, "the member serves again")

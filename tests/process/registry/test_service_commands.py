@@ -114,7 +114,7 @@ def test_service_lifecycle_from_registration_to_history(shell: Shell) -> None:
     shell.run("status", "pay", "p-1", "out_of_service", "--reason=bad disk")
     assert shell.json("get", "pay")[0]["reason"] == {"code": "overridden", "text": "bad disk"}
     assert shell.json("get", "pay", "--healthy") == []
-    assert len(shell.json("get", "pay", "--healthy-or-else-all")) == 1
+    assert len(shell.json("get", "pay", "--prefer-healthy")) == 1
     why = shell.json("explain", "pay", "p-1")
     assert not why["routable"]
     assert any(each["rule"] == "override" and not each["passes"] for each in why["findings"])
@@ -234,7 +234,7 @@ def test_on_change_runs_a_command_that_gets_the_signals(shell: Shell, tmp_path: 
         echo $KVSTORE_CHANGED: $FRONT_ADDRESSES; mv {output}.new {output}
         while test "$FRONT_ADDRESSES" = 127.0.0.1:90; do sleep 0.05; done"""
     shell.run("register", "front", "--id=f-1", "--port=80", "--ttl=1h")
-    process = shell.begin("on-change", "front", "--quiet=10ms", "--", "sh", "-c", script)
+    process = shell.begin("on-change", "front", "--debounce=10ms", "--", "sh", "-c", script)
     until(output.exists, "the command runs at startup")
     shell.run("register", "front", "--id=f-1", "--port=90", "--ttl=1h")
     until(
@@ -290,16 +290,16 @@ def test_self_preservation_is_reported_and_can_be_released(shell: Shell) -> None
         # Three instances engage it, and the fourth can miss its heartbeat later.
         services = client.registry.list_services
         until(lambda: any(each.guard and each.guard.held == 4 for each in services()))
-    assert shell.json("guard", "show", "many")
+    assert shell.json("self-preservation", "show", "many")
     assert "self-preservation holds their status" in shell.run("get", "many").stderr
     assert any(each["stale"] and each["status"] == "UP" for each in shell.json("get", "many"))
     text = shell.run("top", "--count=1").stdout
     assert "many" in text
-    assert shell.json("guard", "confirm", "many")["held"] == 4
+    assert shell.json("self-preservation", "confirm", "many")["held"] == 4
     with Client(shell.endpoints) as client:
         everything = Selection(Health.ALL)
         until(lambda: not client.registry.get_instances("many", selection=everything))
-    assert shell.json("guard", "show", "many") == []
+    assert shell.json("self-preservation", "show", "many") == []
 
 
 def test_top_draws_handles_keys_and_restores_the_terminal(shell: Shell) -> None:

@@ -154,7 +154,7 @@ def test_secrets_are_stored_and_support_key_rotation(secured: SecuredServer) -> 
         with secured.keys.open("a") as file:
             file.write(f"\n{first}\n")
         assert client.call(secrets.get("db")) == b"word-of-db\n"
-        code, output = secured.command("secret", "reseal", **root)
+        code, output = secured.command("secret", "reencrypt", **root)
         assert (code, output[:16]) == (0, b"2 re-encrypted; ")
         assert client.call(secrets.reencrypt()) == 0
         after = client.call(secrets.secrets())

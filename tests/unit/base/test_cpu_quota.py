@@ -6,21 +6,21 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.base.cpu_quota import has_cpu_quota
+from kvstore.base.cpu_quota import cpu_quota
 
 
 @pytest.mark.parametrize(
-    ("cpu_max", "rationed"), [("max 100000\n", False), ("50000 100000\n", True), (None, False)]
+    ("cpu_max", "cpus"), [("max 100000\n", None), ("50000 100000\n", 0.5), (None, None)]
 )
-def test_cpu_quota_is_detected(tmp_path: Path, cpu_max: str | None, rationed: bool) -> None:
-    (tmp_path / "proc/self").mkdir(parents=True)
+def test_cpu_quota_is_detected(tmp_path: Path, cpu_max: str | None, cpus: float | None) -> None:
+    (tmp_path / "proc/self").mkdir(parents=0.5)
     (tmp_path / "proc/self/cgroup").write_text("0::/system.slice/kvstore.service\n")
     directory = tmp_path / "sys/fs/cgroup/system.slice/kvstore.service"
-    directory.mkdir(parents=True)
+    directory.mkdir(parents=0.5)
     if cpu_max is not None:
         (directory / "cpu.max").write_text(cpu_max)
-    assert has_cpu_quota(tmp_path) is rationed
+    assert cpu_quota(tmp_path) == cpus
 
 
 def test_no_cpu_quota_without_cgroups(tmp_path: Path) -> None:
-    assert not has_cpu_quota(tmp_path)
+    assert cpu_quota(tmp_path) is None

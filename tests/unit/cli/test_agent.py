@@ -61,7 +61,7 @@ def test_per_service_flags_conflict_with_config(option: click.Option, tmp_path: 
         ("--stop-timeout=5s", "a COMMAND"),
         ("--no-stop-with-agent", "a COMMAND"),
         ("--metrics-listen=127.0.0.1:9", "--mesh"),
-        ("--calls=cart", "--mesh"),
+        ("--upstreams=cart", "--mesh"),
         ("--sidecar-port=1", "--mesh"),
         ("--envoy=x", "--mesh"),
         ("--trace-to=http://h:4317", "--mesh"),

@@ -117,7 +117,6 @@ def test_full_member_configuration_is_parsed() -> None:
         (["--log-outputs="], "at least one output"),
         (["--enable-log-rotation"], "exactly one file"),
         (["--metrics=all"], "basic or extensive"),
-        (["--transport=quic"], "auto or grpcio or http2 or native"),
         (["--name="], "must not be empty"),
         (["--name=a=b"], "separators"),
         (["--listen-peer-urls=unixs:///run/peer.sock"], "set --peer-cert-file"),

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import grpc
-import pytest
 
 from kvstore.frontends.grpc.call import MethodTable
 from kvstore.server.config import build_config
@@ -41,18 +39,3 @@ async def test_grpc_is_served_on_tcp_and_unix_sockets(tmp_path: Path) -> None:
         async with grpc.aio.insecure_channel(address) as channel:
             assert await channel.unary_unary("/t.T/Echo")(b"x", timeout=30) == b"x"
     await front.stop(0)
-
-
-@pytest.mark.parametrize("value", ["auto", "grpcio", "http2", "native"])
-def test_transport_flag_is_accepted_and_ignored(value: str, tmp_path: Path) -> None:
-    file = tmp_path / "serve.yaml"
-    file.write_text(f"transport: {value}\n")
-    plain = build_config(read_settings((), {}))
-    for origin, argv, environ in (
-        ("--transport", [f"--transport={value}"], {}),
-        ("KVSTORE_TRANSPORT", [], {"KVSTORE_TRANSPORT": value}),
-        (f"{file}:1: transport", [f"--config-file={file}"], {}),
-    ):
-        config = build_config(read_settings(argv, environ))
-        assert config.notes == (f"{origin} has no effect: there is only one implementation",)
-        assert replace(config, notes=()) == plain

@@ -7,7 +7,7 @@ import click
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, bad_args
-from kvstore.cli.options import DURATION, ClientGroup, RenamedOption
+from kvstore.cli.options import DURATION, ClientGroup
 from kvstore.cli.printers import emit
 from kvstore.cli.service_output import json_output, views
 from kvstore.cli.service_output.arguments import namespace_option, service_argument
@@ -174,8 +174,6 @@ def _get(session: Session, /, service: str, namespace: str) -> None:
     "--self-preservation",
     "enabled",
     type=click.Choice(("on", "off")),
-    cls=RenamedOption,
-    old_name="--guard",
     help="Enable or disable self-preservation for all instances. By default, it covers only those "
     "registered through Eureka.",
 )
@@ -187,8 +185,6 @@ def _get(session: Session, /, service: str, namespace: str) -> None:
 @click.option(
     "--min-instances",
     type=int,
-    cls=RenamedOption,
-    old_name="--at-least",
     help="Minimum number of instances that must miss their heartbeats.",
 )
 @click.option(

@@ -13,7 +13,6 @@ _MODULES = ("query", "change", "admin", "register", "watch", "top", "on_change",
 @click.group(
     cls=ClientGroup,
     modules=[f"{__package__}.{name}" for name in _MODULES],
-    aliases={"guard": "self-preservation"},
     examples=(
         "kvstore service register payment --port 8080 --heartbeat",
         "kvstore service get payment",

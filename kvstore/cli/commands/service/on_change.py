@@ -23,7 +23,7 @@ from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
-from kvstore.cli.options import DURATION, RenamedOption, RunsCommand, ServiceCommand
+from kvstore.cli.options import DURATION, RunsCommand, ServiceCommand
 from kvstore.cli.service_output.arguments import caller_options, namespace_option, selection
 from kvstore.client.registry.values import Health
 
@@ -62,8 +62,6 @@ class _OnChangeCommand(RunsCommand, ServiceCommand):
     type=DURATION,
     default=f"{DEBOUNCE_S:g}s",
     show_default=True,
-    cls=RenamedOption,
-    old_name="--quiet",
     help="Wait until there have been no changes for this long before acting.",
 )
 @click.option(

@@ -31,7 +31,6 @@ from kvstore.agent.interface import (
     parse_ports,
 )
 from kvstore.base.parsing.go_values import BadValueError, parse_size
-from kvstore.cli.interface import RenamedOption
 from kvstore.extensions.mesh.agent.transparent.limits import LISTEN_PORT
 
 if TYPE_CHECKING:
@@ -131,8 +130,6 @@ class _Sidecars(AgentAddon):
             "--upstreams",
             multiple=True,
             metavar="A,B",
-            cls=RenamedOption,
-            old_name="--calls",
             help="With --mesh: upstream services that each get a local address, passed to COMMAND "
             "in variables such as A_ADDRESS and B_URL.",
         ),

@@ -104,11 +104,6 @@ class _TrafficCollector(Collector):
             "Failed gRPC calls to upstream services, including those with HTTP status 200.",
             labels=_LABELS,
         )
-        ejected_alias = GaugeMetricFamily(
-            "kvstore_mesh_left_out_instances",
-            "Former name of kvstore_mesh_ejected_instances.",
-            labels=_LABELS,
-        )
         ejected = GaugeMetricFamily(
             "kvstore_mesh_ejected_instances",
             "Upstream instances currently ejected by outlier detection.",
@@ -122,8 +117,7 @@ class _TrafficCollector(Collector):
                 durations.add_metric(labels, _buckets(calls), None)
                 grpc_failed.add_metric(labels, calls.grpc_failed)
                 ejected.add_metric(labels, calls.ejected)
-                ejected_alias.add_metric(labels, calls.ejected)
-        return requests, durations, grpc_failed, ejected, ejected_alias
+        return requests, durations, grpc_failed, ejected
 
     def _read_stats(self, admin: Admin) -> Mapping[Callee, RequestStats]:
         future = asyncio.run_coroutine_threadsafe(admin.calls(), self._loop)

@@ -123,7 +123,7 @@ class QuotaService(Collector):
         # /metrics is unauthenticated, so requests are labeled by plan. `kvstore gateway usage`
         # reports them by client.
         calls = CounterMetricFamily(
-            "kvstore_gateway_calls",
+            "kvstore_gateway_requests",
             "Total gateway requests checked by this member, by plan and result.",
             labels=["plan", "answer"],
         )
@@ -134,7 +134,7 @@ class QuotaService(Collector):
             calls.add_metric(labels, count)
         yield calls
         yield CounterMetricFamily(
-            "kvstore_gateway_grant_questions",
+            "kvstore_gateway_grant_requests",
             "Total quota grant requests sent by this member to the leader.",
             value=self._components.grant_client.request_count,
         )

@@ -20,13 +20,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from typing import Final
 
 from kvstore.store.node.limits import FOLLOWER_ACTIVE_S, NOTICE_DELAY_S
-from raft.messages import Append, CommitNotice, ForwardProposal, ForwardRead, Message
-
-FORWARDED_REQUESTS: Final = frozenset((ForwardProposal, ForwardRead))
-"""The messages with which a follower forwards a client request. Kept for backward compatibility."""
+from raft.messages import Append, CommitNotice, ForwardRead, Message
 
 
 class CommitNotifier:

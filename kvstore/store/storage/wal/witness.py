@@ -31,7 +31,7 @@ from kvstore.store.storage.limits import SECTOR_BYTES
 from raft.types import HardState
 
 WITNESS_NAME: Final = "witness.wal.tmp"
-"""Earlier versions delete a file with this suffix at startup. They would not keep it up to date."""
+"""Not temporary. Version 1.1.0 reads only this name, and needs the file after a rollback."""
 SLOT_OFFSETS: Final = (0, 4096)
 TERMS_RESERVED: Final = 8
 """How far the term limit is ahead of the term, so that an election rarely waits for the witness."""

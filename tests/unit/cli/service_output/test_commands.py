@@ -179,7 +179,7 @@ def test_get_lists_all_instances_by_default(shell: Shell, registry: Registry) ->
     shell.run("register", "payment", "--port=1", "--status=STARTING")
     assert [each["status"] for each in shell.json("get", "payment")] == ["STARTING"]
     assert shell.json("get", "payment", "--healthy") == []
-    shell.json("get", "payment", "--healthy-or-else-all", "--tag=a", "--tag=b", "--zone=z")
+    shell.json("get", "payment", "--prefer-healthy", "--tag=a", "--tag=b", "--zone=z")
     requests = registry.requests[-1].selection
     assert requests.health == pb.Selection.HEALTHY_OR_ELSE_ALL
     assert (list(requests.tags), requests.prefer_zone) == (["a", "b"], "z")
@@ -221,17 +221,20 @@ def test_deregister_waits_for_acknowledgments(shell: Shell, registry: Registry) 
 def test_self_preservation_settings_and_namespaces(shell: Shell, registry: Registry) -> None:
     assert shell.json("list")[0]["guard"]["held"] == 3
     assert "kvstore service self-preservation confirm payment" in shell.run("list").stderr
-    assert shell.json("guard", "show")[0]["state"] == "engaged"
-    assert "engaged" in shell.run("guard", "show").stdout
-    assert shell.run("guard", "show", "pay").stderr == "no service is in self-preservation\n"
-    assert shell.run("guard", "lift", "payment").stdout.startswith(
+    assert shell.json("self-preservation", "show")[0]["state"] == "engaged"
+    assert "engaged" in shell.run("self-preservation", "show").stdout
+    assert (
+        shell.run("self-preservation", "show", "pay").stderr
+        == "no service is in self-preservation\n"
+    )
+    assert shell.run("self-preservation", "lift", "payment").stdout.startswith(
         "3 instances of payment marked DOWN"
     )
     assert not registry.requests[-1].confirm
-    assert shell.json("guard", "confirm", "payment")["held"] == 3
+    assert shell.json("self-preservation", "confirm", "payment")["held"] == 3
     assert registry.requests[-1].confirm
     shell.run("settings", "set", "payment", "--percent=50")
-    data = shell.json("settings", "set", "payment", "--window=1m", "--guard=off")
+    data = shell.json("settings", "set", "payment", "--window=1m", "--self-preservation=off")
     assert (data["guard_percent"], data["guard_window_s"], data["guard_enabled"]) == (50, 60, False)
     assert shell.json("settings", "set", "payment", "--reset")["guard_percent"] is None
     assert "nothing to change" in shell.run("settings", "set", "payment", code=128).stderr

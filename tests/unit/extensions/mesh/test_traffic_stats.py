@@ -180,4 +180,3 @@ def test_ejected_instances_are_exported_under_both_names() -> None:
     body = asyncio.run(run())
     labels = 'callee="payment.default",caller="order",port="8080",subset="v2"'
     assert f"kvstore_mesh_ejected_instances{{{labels}}} 2.0" in body
-    assert f"kvstore_mesh_left_out_instances{{{labels}}} 2.0" in body

@@ -14,7 +14,7 @@ from tests.unit.store.node.nodes import running
 
 
 def long_turns(node: Node) -> float:
-    value = node.status.metrics.registry.get_sample_value("kvstore_long_loop_turns_total")
+    value = node.status.metrics.registry.get_sample_value("kvstore_event_loop_stalls_total")
     assert value is not None
     return value
 

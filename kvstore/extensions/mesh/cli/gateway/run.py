@@ -29,7 +29,7 @@ from kvstore.agent.interface import (
     parse_pairs,
 )
 from kvstore.base.parsing.go_values import BadValueError, parse_size
-from kvstore.cli.interface import RenamedOption, Session, emit, importing_grpc
+from kvstore.cli.interface import Session, emit, importing_grpc
 from kvstore.cli.service_output.interface import namespace_option
 from kvstore.extensions.mesh.agent.addon import envoy_config, envoy_options
 from kvstore.extensions.mesh.cli.gateway.group import gateway
@@ -98,12 +98,9 @@ _TCP_PORTS = "20000-20999"
 )
 @click.option(
     "--failure-mode",
-    type=click.Choice(("deny", "allow", "refuse")),  # "refuse" is the former name of "deny"
-    metavar="[deny|allow]",
+    type=click.Choice(("deny", "allow")),
     default="deny",
     show_default=True,
-    cls=RenamedOption,
-    old_name="--without-cluster",
     help="Whether to deny or allow requests when no member is available to verify their API key.",
 )
 @namespace_option(help_text="Namespace to register the gateway in.")

@@ -155,7 +155,7 @@ async def test_per_service_quotas(tmp_path: Path) -> None:
         assert await codes("", 2, "b") == [200, 429]
         (alice,) = (await cluster.admin("GetUsage", "b")).usage
         assert (alice.passed, alice.refused) == (5, 2)
-        assert metrics(cluster, "a")["kvstore_gateway_calls_total", "gold", "passed"] == 3
+        assert metrics(cluster, "a")["kvstore_gateway_requests_total", "gold", "passed"] == 3
 
         # A plan change applies immediately, and earlier requests stay charged.
         await plan(9, payment=3, order=1)
@@ -163,7 +163,7 @@ async def test_per_service_quotas(tmp_path: Path) -> None:
         assert await codes("default/order", 2) == [200, 429]
         await plan(9)
         assert await codes("default/payment", 7) == [200] * 6 + [429]
-        assert metrics(cluster, "a")["kvstore_gateway_calls_total", "gold", "passed"] == 11
+        assert metrics(cluster, "a")["kvstore_gateway_requests_total", "gold", "passed"] == 11
 
         def quotas() -> list[bytes]:
             stored = cluster.world.registries["a"].service.catalog.table(GATEWAY_PREFIX).by_key
@@ -255,8 +255,8 @@ async def test_leader_failover_and_loss_of_quorum(
             assert failed.value.code == Code.UNAVAILABLE
         assert (await cluster.check(left, "guessed")).status == 401
         collected = metrics(cluster, left)
-        assert collected["kvstore_gateway_calls_total", "big", "passed"] == 2
-        assert collected["kvstore_gateway_calls_total", "big", "no_leader"] == 2
+        assert collected["kvstore_gateway_requests_total", "big", "passed"] == 2
+        assert collected["kvstore_gateway_requests_total", "big", "no_leader"] == 2
         assert collected["kvstore_gateway_without_leader",] == 1
 
 
@@ -480,7 +480,7 @@ async def test_metrics_are_labeled_by_plan_and_never_decrease(tmp_path: Path) ->
             key = await cluster.key(client)
             for _ in range(calls):
                 assert (await cluster.check("a", key)).status == 200
-        gold = "kvstore_gateway_calls_total", "gold", "passed"
+        gold = "kvstore_gateway_requests_total", "gold", "passed"
         assert metrics(cluster, "a")[gold] == 5
         await cluster.admin("RevokeKey", client="bob")
         await cluster.admin("GetUsage")
