@@ -108,8 +108,8 @@ def is_in_doubt(state: State) -> bool:
 def voters_in_doubt(state: State, except_removal_of: int, unloaded: list[Entry]) -> bool:
     """Returns whether a possibly committed change (R16) alters the voters.
 
-    The removal of `except_removal_of` is ignored. A change that is neither in memory nor in `unloaded`
-    is assumed to alter them.
+    The removal of `except_removal_of` is ignored. A change that is neither in memory nor in
+    `unloaded` is assumed to alter them.
     """
     if not is_in_doubt(state):
         return False

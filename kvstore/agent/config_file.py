@@ -31,7 +31,6 @@ from kvstore.base.parsing.strict_yaml import (
     DocumentError,
     Fields,
     SourceNode,
-    parse_yaml,
     read_yaml,
 )
 from kvstore.model.checks.limits import (
@@ -48,14 +47,6 @@ def read_config(path: Path) -> AgentConfig:
     """Reads a configuration file. Raises ConfigError, or OSError if it is unreadable."""
     try:
         return _config(read_yaml(path, limits.FILE_BYTES_MAX), str(path))
-    except DocumentError as error:
-        raise ConfigError(str(error)) from None
-
-
-def parse_config(content: bytes, source: str) -> AgentConfig:
-    """Parses a YAML configuration. `source` names it in error messages. Raises ConfigError."""
-    try:
-        return _config(parse_yaml(content, source), source)
     except DocumentError as error:
         raise ConfigError(str(error)) from None
 

@@ -124,10 +124,6 @@ class TlsError(ConnectError):
     permanent = True
     """Whether the failure is permanent, so that retries fail until the configuration changes."""
 
-    @lasting.setter
-    def lasting(self, value: bool) -> None:
-        self.permanent = value
-
 
 class NoLeaderError(UnavailableError):
     """The member that received the request has no leader."""

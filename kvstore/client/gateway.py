@@ -155,7 +155,7 @@ def revoke_key(client: str, *, timeout: float | None = None) -> Unary[Any]:
 
 def apply(
     plans: Iterable[pb.Plan] = (),
-    clients: Iterable[pb.WantedClient] = (),
+    clients: Iterable[pb.DesiredClient] = (),
     *,
     dry_run: bool = False,
     timeout: float | None = None,

@@ -236,7 +236,7 @@ class RevokeKeyResponse(_message.Message):
     silent_members: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, silent_members: _Optional[_Iterable[int]] = ...) -> None: ...
 
-class WantedClient(_message.Message):
+class DesiredClient(_message.Message):
     __slots__ = ("name", "plan", "sha256")
     NAME_FIELD_NUMBER: _ClassVar[int]
     PLAN_FIELD_NUMBER: _ClassVar[int]
@@ -252,9 +252,9 @@ class ApplyRequest(_message.Message):
     CLIENTS_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     plans: _containers.RepeatedCompositeFieldContainer[Plan]
-    clients: _containers.RepeatedCompositeFieldContainer[WantedClient]
+    clients: _containers.RepeatedCompositeFieldContainer[DesiredClient]
     dry_run: bool
-    def __init__(self, plans: _Optional[_Iterable[_Union[Plan, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[WantedClient, _Mapping]]] = ..., dry_run: _Optional[bool] = ...) -> None: ...
+    def __init__(self, plans: _Optional[_Iterable[_Union[Plan, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[DesiredClient, _Mapping]]] = ..., dry_run: _Optional[bool] = ...) -> None: ...
 
 class AppliedPlan(_message.Message):
     __slots__ = ("plan", "outcome", "before")

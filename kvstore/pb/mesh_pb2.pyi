@@ -258,7 +258,7 @@ class Finding(_message.Message):
     text: str
     def __init__(self, topic: _Optional[str] = ..., passes: _Optional[bool] = ..., text: _Optional[str] = ...) -> None: ...
 
-class Goal(_message.Message):
+class Destination(_message.Message):
     __slots__ = ("host", "subset", "share", "instances", "others")
     HOST_FIELD_NUMBER: _ClassVar[int]
     SUBSET_FIELD_NUMBER: _ClassVar[int]
@@ -272,7 +272,7 @@ class Goal(_message.Message):
     others: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, host: _Optional[str] = ..., subset: _Optional[str] = ..., share: _Optional[float] = ..., instances: _Optional[_Iterable[str]] = ..., others: _Optional[_Iterable[str]] = ...) -> None: ...
 
-class Way(_message.Message):
+class Route(_message.Message):
     __slots__ = ("calls", "goals", "timeout", "retries", "more")
     CALLS_FIELD_NUMBER: _ClassVar[int]
     GOALS_FIELD_NUMBER: _ClassVar[int]
@@ -280,11 +280,11 @@ class Way(_message.Message):
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
     calls: str
-    goals: _containers.RepeatedCompositeFieldContainer[Goal]
+    goals: _containers.RepeatedCompositeFieldContainer[Destination]
     timeout: str
     retries: str
     more: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, calls: _Optional[str] = ..., goals: _Optional[_Iterable[_Union[Goal, _Mapping]]] = ..., timeout: _Optional[str] = ..., retries: _Optional[str] = ..., more: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, calls: _Optional[str] = ..., goals: _Optional[_Iterable[_Union[Destination, _Mapping]]] = ..., timeout: _Optional[str] = ..., retries: _Optional[str] = ..., more: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Hidden(_message.Message):
     __slots__ = ("document", "why")
@@ -306,7 +306,7 @@ class Resource(_message.Message):
     is_newest: bool
     def __init__(self, kind: _Optional[str] = ..., name: _Optional[str] = ..., version: _Optional[str] = ..., is_newest: _Optional[bool] = ...) -> None: ...
 
-class Refusal(_message.Message):
+class Nack(_message.Message):
     __slots__ = ("kind", "name", "text", "documents")
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -327,8 +327,8 @@ class Proxy(_message.Message):
     name: str
     agent: str
     resources: _containers.RepeatedCompositeFieldContainer[Resource]
-    refused: _containers.RepeatedCompositeFieldContainer[Refusal]
-    def __init__(self, name: _Optional[str] = ..., agent: _Optional[str] = ..., resources: _Optional[_Iterable[_Union[Resource, _Mapping]]] = ..., refused: _Optional[_Iterable[_Union[Refusal, _Mapping]]] = ...) -> None: ...
+    refused: _containers.RepeatedCompositeFieldContainer[Nack]
+    def __init__(self, name: _Optional[str] = ..., agent: _Optional[str] = ..., resources: _Optional[_Iterable[_Union[Resource, _Mapping]]] = ..., refused: _Optional[_Iterable[_Union[Nack, _Mapping]]] = ...) -> None: ...
 
 class ExplainResponse(_message.Message):
     __slots__ = ("host", "port", "caller", "passes", "findings", "ways", "documents", "hidden", "proxies", "silent_members", "unread", "verdicts")
@@ -349,14 +349,14 @@ class ExplainResponse(_message.Message):
     caller: str
     passes: bool
     findings: _containers.RepeatedCompositeFieldContainer[Finding]
-    ways: _containers.RepeatedCompositeFieldContainer[Way]
+    ways: _containers.RepeatedCompositeFieldContainer[Route]
     documents: _containers.RepeatedCompositeFieldContainer[DocumentName]
     hidden: _containers.RepeatedCompositeFieldContainer[Hidden]
     proxies: _containers.RepeatedCompositeFieldContainer[Proxy]
     silent_members: _containers.RepeatedScalarFieldContainer[int]
     unread: int
     verdicts: _containers.RepeatedCompositeFieldContainer[Verdict]
-    def __init__(self, host: _Optional[str] = ..., port: _Optional[int] = ..., caller: _Optional[str] = ..., passes: _Optional[bool] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., ways: _Optional[_Iterable[_Union[Way, _Mapping]]] = ..., documents: _Optional[_Iterable[_Union[DocumentName, _Mapping]]] = ..., hidden: _Optional[_Iterable[_Union[Hidden, _Mapping]]] = ..., proxies: _Optional[_Iterable[_Union[Proxy, _Mapping]]] = ..., silent_members: _Optional[_Iterable[int]] = ..., unread: _Optional[int] = ..., verdicts: _Optional[_Iterable[_Union[Verdict, _Mapping]]] = ...) -> None: ...
+    def __init__(self, host: _Optional[str] = ..., port: _Optional[int] = ..., caller: _Optional[str] = ..., passes: _Optional[bool] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., ways: _Optional[_Iterable[_Union[Route, _Mapping]]] = ..., documents: _Optional[_Iterable[_Union[DocumentName, _Mapping]]] = ..., hidden: _Optional[_Iterable[_Union[Hidden, _Mapping]]] = ..., proxies: _Optional[_Iterable[_Union[Proxy, _Mapping]]] = ..., silent_members: _Optional[_Iterable[int]] = ..., unread: _Optional[int] = ..., verdicts: _Optional[_Iterable[_Union[Verdict, _Mapping]]] = ...) -> None: ...
 
 class FollowRequest(_message.Message):
     __slots__ = ("service", "namespace", "caller")

@@ -278,7 +278,7 @@ class WaitForSubscribers(_message.Message):
     timeout_ms: int
     def __init__(self, timeout_ms: _Optional[int] = ...) -> None: ...
 
-class Acknowledged(_message.Message):
+class AckSummary(_message.Message):
     __slots__ = ("complete", "acknowledged", "laggards", "silent_members", "cannot_acknowledge", "waited_ms")
     class CannotAcknowledgeEntry(_message.Message):
         __slots__ = ("key", "value")
@@ -335,9 +335,9 @@ class DeregisterResponse(_message.Message):
     header: Header
     existed: bool
     last: Instance
-    acknowledged: Acknowledged
+    acknowledged: AckSummary
     superseded: bool
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., existed: _Optional[bool] = ..., last: _Optional[_Union[Instance, _Mapping]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ..., superseded: _Optional[bool] = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., existed: _Optional[bool] = ..., last: _Optional[_Union[Instance, _Mapping]] = ..., acknowledged: _Optional[_Union[AckSummary, _Mapping]] = ..., superseded: _Optional[bool] = ...) -> None: ...
 
 class SetStatusRequest(_message.Message):
     __slots__ = ("name", "reported", "override", "release", "check", "reason", "owner")
@@ -384,8 +384,8 @@ class DrainResponse(_message.Message):
     ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
     header: Header
     instances: _containers.RepeatedCompositeFieldContainer[Instance]
-    acknowledged: Acknowledged
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instances: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., acknowledged: _Optional[_Union[Acknowledged, _Mapping]] = ...) -> None: ...
+    acknowledged: AckSummary
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instances: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., acknowledged: _Optional[_Union[AckSummary, _Mapping]] = ...) -> None: ...
 
 class Selection(_message.Message):
     __slots__ = ("health", "tags", "version", "prefer_zone", "only_preferred", "unknown_is_healthy", "include_standby")
@@ -434,12 +434,12 @@ class GetInstancesResponse(_message.Message):
     header: Header
     instances: _containers.RepeatedCompositeFieldContainer[Instance]
     service_revision: int
-    guard: Guard
-    strays: _containers.RepeatedCompositeFieldContainer[Stray]
+    guard: SelfPreservationState
+    strays: _containers.RepeatedCompositeFieldContainer[InvalidEntry]
     fell_back: bool
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instances: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., service_revision: _Optional[int] = ..., guard: _Optional[_Union[Guard, _Mapping]] = ..., strays: _Optional[_Iterable[_Union[Stray, _Mapping]]] = ..., fell_back: _Optional[bool] = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instances: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., service_revision: _Optional[int] = ..., guard: _Optional[_Union[SelfPreservationState, _Mapping]] = ..., strays: _Optional[_Iterable[_Union[InvalidEntry, _Mapping]]] = ..., fell_back: _Optional[bool] = ...) -> None: ...
 
-class Guard(_message.Message):
+class SelfPreservationState(_message.Message):
     __slots__ = ("since_ms", "until_ms", "held", "total", "state")
     SINCE_MS_FIELD_NUMBER: _ClassVar[int]
     UNTIL_MS_FIELD_NUMBER: _ClassVar[int]
@@ -453,7 +453,7 @@ class Guard(_message.Message):
     state: str
     def __init__(self, since_ms: _Optional[int] = ..., until_ms: _Optional[int] = ..., held: _Optional[int] = ..., total: _Optional[int] = ..., state: _Optional[str] = ...) -> None: ...
 
-class Stray(_message.Message):
+class InvalidEntry(_message.Message):
     __slots__ = ("key", "problem")
     KEY_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
@@ -476,8 +476,8 @@ class ListServicesResponse(_message.Message):
     STRAYS_FIELD_NUMBER: _ClassVar[int]
     header: Header
     services: _containers.RepeatedCompositeFieldContainer[ServiceSummary]
-    strays: _containers.RepeatedCompositeFieldContainer[Stray]
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., services: _Optional[_Iterable[_Union[ServiceSummary, _Mapping]]] = ..., strays: _Optional[_Iterable[_Union[Stray, _Mapping]]] = ...) -> None: ...
+    strays: _containers.RepeatedCompositeFieldContainer[InvalidEntry]
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., services: _Optional[_Iterable[_Union[ServiceSummary, _Mapping]]] = ..., strays: _Optional[_Iterable[_Union[InvalidEntry, _Mapping]]] = ...) -> None: ...
 
 class ServiceSummary(_message.Message):
     __slots__ = ("name", "instances", "routable", "stale", "by_status", "tags", "versions", "service_revision", "guard")
@@ -505,8 +505,8 @@ class ServiceSummary(_message.Message):
     tags: _containers.RepeatedScalarFieldContainer[str]
     versions: _containers.RepeatedScalarFieldContainer[str]
     service_revision: int
-    guard: Guard
-    def __init__(self, name: _Optional[_Union[ServiceName, _Mapping]] = ..., instances: _Optional[int] = ..., routable: _Optional[int] = ..., stale: _Optional[int] = ..., by_status: _Optional[_Mapping[str, int]] = ..., tags: _Optional[_Iterable[str]] = ..., versions: _Optional[_Iterable[str]] = ..., service_revision: _Optional[int] = ..., guard: _Optional[_Union[Guard, _Mapping]] = ...) -> None: ...
+    guard: SelfPreservationState
+    def __init__(self, name: _Optional[_Union[ServiceName, _Mapping]] = ..., instances: _Optional[int] = ..., routable: _Optional[int] = ..., stale: _Optional[int] = ..., by_status: _Optional[_Mapping[str, int]] = ..., tags: _Optional[_Iterable[str]] = ..., versions: _Optional[_Iterable[str]] = ..., service_revision: _Optional[int] = ..., guard: _Optional[_Union[SelfPreservationState, _Mapping]] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
     __slots__ = ("service", "selection", "after_revision", "subscriber_id")
@@ -537,10 +537,10 @@ class WatchResponse(_message.Message):
     events: _containers.RepeatedCompositeFieldContainer[InstanceEvent]
     revision: int
     is_progress: bool
-    guard: Guard
+    guard: SelfPreservationState
     has_unknown_removals: bool
     unselected: _containers.RepeatedCompositeFieldContainer[InstanceName]
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., is_snapshot: _Optional[bool] = ..., snapshot: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[InstanceEvent, _Mapping]]] = ..., revision: _Optional[int] = ..., is_progress: _Optional[bool] = ..., guard: _Optional[_Union[Guard, _Mapping]] = ..., has_unknown_removals: _Optional[bool] = ..., unselected: _Optional[_Iterable[_Union[InstanceName, _Mapping]]] = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., is_snapshot: _Optional[bool] = ..., snapshot: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[InstanceEvent, _Mapping]]] = ..., revision: _Optional[int] = ..., is_progress: _Optional[bool] = ..., guard: _Optional[_Union[SelfPreservationState, _Mapping]] = ..., has_unknown_removals: _Optional[bool] = ..., unselected: _Optional[_Iterable[_Union[InstanceName, _Mapping]]] = ...) -> None: ...
 
 class InstanceEvent(_message.Message):
     __slots__ = ("event", "reason", "revision", "instance", "left", "time_ms")
@@ -595,12 +595,12 @@ class ExplainResponse(_message.Message):
     header: Header
     instance: Instance
     routable: bool
-    findings: _containers.RepeatedCompositeFieldContainer[Finding]
+    findings: _containers.RepeatedCompositeFieldContainer[RuleResult]
     recent: _containers.RepeatedCompositeFieldContainer[InstanceEvent]
     verdict: str
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instance: _Optional[_Union[Instance, _Mapping]] = ..., routable: _Optional[bool] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., recent: _Optional[_Iterable[_Union[InstanceEvent, _Mapping]]] = ..., verdict: _Optional[str] = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., instance: _Optional[_Union[Instance, _Mapping]] = ..., routable: _Optional[bool] = ..., findings: _Optional[_Iterable[_Union[RuleResult, _Mapping]]] = ..., recent: _Optional[_Iterable[_Union[InstanceEvent, _Mapping]]] = ..., verdict: _Optional[str] = ...) -> None: ...
 
-class Finding(_message.Message):
+class RuleResult(_message.Message):
     __slots__ = ("rule", "passes", "text")
     RULE_FIELD_NUMBER: _ClassVar[int]
     PASSES_FIELD_NUMBER: _ClassVar[int]

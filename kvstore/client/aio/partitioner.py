@@ -59,7 +59,7 @@ class AsyncPartitioner(ContextManagerBase, Holder[PartitionerRecipe], Partitione
 
     def _on_members_changed(self, members: AsyncTreeCache, event: TreeEvent) -> None:
         keys = [kv.key for kv in members.items()]
-        self._recipe.see(keys, members.revision, anew=event.change is TreeChange.REREAD)
+        self._recipe.see(keys, members.revision, reloaded=event.change is TreeChange.REREAD)
 
     async def _close_member_cache(self) -> None:
         members, self._members = self._members, None

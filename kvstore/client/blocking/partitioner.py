@@ -58,7 +58,7 @@ class Partitioner(ContextManagerBase, Holder[PartitionerRecipe], PartitionerBase
 
     def _on_members_changed(self, members: TreeCache, event: TreeEvent) -> None:
         keys = [kv.key for kv in members.items()]
-        self._recipe.see(keys, members.revision, anew=event.change is TreeChange.REREAD)
+        self._recipe.see(keys, members.revision, reloaded=event.change is TreeChange.REREAD)
 
     def _close_member_cache(self) -> None:
         members, self._members = self._members, None

@@ -188,14 +188,14 @@ class PartitionerRecipe(HolderRecipe):
         """Returns transaction conditions that are true only while this member owns the item."""
         return [CreateRevision(self._owners + to_bytes(item)) == self.item_token(item)]
 
-    def see(self, members: Collection[bytes], revision: int, *, anew: bool = False) -> None:
+    def see(self, members: Collection[bytes], revision: int, *, reloaded: bool = False) -> None:
         """Updates the assignment from the member keys at `revision`.
 
-        An older list is ignored unless `anew` marks it as a full reload, because a cluster that was
+        An older list is ignored unless `reloaded` is set, because a cluster that was
         restored from a backup restarts at a lower revision.
         """
         with self._members_lock:
-            if self._claim is None or (revision <= self._revision and not anew):
+            if self._claim is None or (revision <= self._revision and not reloaded):
                 return
             self._revision = revision
             member_keys = frozenset(members)
@@ -341,7 +341,7 @@ class PartitionerRecipe(HolderRecipe):
         keys = [kv.key for kv in result]
         if self.claim.key not in keys:
             raise LeaseLostError(f"{self._label}: lease {self.lease.id:x} is no longer a member")
-        self.see(keys, result.header.revision, anew=result.header.revision < before)
+        self.see(keys, result.header.revision, reloaded=result.header.revision < before)
 
     def _claim_items(self, target: frozenset[bytes]) -> RecipeGenerator[None]:
         """Acquires every item in `target`, waiting for previous owners to release them."""

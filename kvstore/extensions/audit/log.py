@@ -75,8 +75,8 @@ class AuditLog(Collector):
         self.flush()
         if result == DENIED:
             kind = LOGIN if kind == LOGIN else DENIED
-            wanted = kind in self.kinds or DENIED in self.kinds
-            if not wanted or not self._admit_denial(actor[0]):
+            is_selected = kind in self.kinds or DENIED in self.kinds
+            if not is_selected or not self._admit_denial(actor[0]):
                 return
         elif kind not in self.kinds or (
             self.filter is not None and kind == CHANGE and not self.filter.matches(fields)

@@ -116,7 +116,7 @@ ACL_WRITE_ATTEMPTS: Final = 50
 ACL_SWEEP_MS: Final = 60_000
 ACL_SWEEP_RECORDS: Final = 100
 """How often a write also looks for expired tokens, and how many it removes."""
-ACL_QUESTIONS_MAX: Final = 10_000
+ACL_CHECKS_MAX: Final = 10_000
 """Maximum number of permissions in one query."""
 
 

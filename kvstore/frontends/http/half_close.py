@@ -57,21 +57,21 @@ async def serve_half_closed(transport: FlowControl, inspect: Callable[[], Phase]
     A response that has started cannot be probed, so it ends when it pauses, as etcd's streams do.
     """
     sock = transport.get_extra_info("socket")
-    state, delay_s, silent_s, probe_s = None, POLL_S, 0.0, 0.0
+    state, delay_s, idle_s, probe_s = None, POLL_S, 0.0, 0.0
     while not transport.is_closing():
         phase = inspect()
         if sock is not None and sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             transport.abort()
             return
         if state != (phase, transport.writes) or transport.is_blocked:
-            state, silent_s = (phase, transport.writes), 0.0
+            state, idle_s = (phase, transport.writes), 0.0
             probe_s = 0.0 if phase is Phase.ACQUIRING else GRACE_S
-        if phase is Phase.RESPONDING and silent_s > GRACE_S:
+        if phase is Phase.RESPONDING and idle_s > GRACE_S:
             break
-        if phase is not Phase.RESPONDING and silent_s >= probe_s and not transport.is_blocked:
+        if phase is not Phase.RESPONDING and idle_s >= probe_s and not transport.is_blocked:
             transport.write_ahead(_RESPONSE_START)
             delay_s, probe_s = POLL_S, max(GRACE_S, probe_s * PROBE_BACKOFF)
         await asyncio.sleep(delay_s)
-        silent_s += delay_s  # not the clock, so that a stall of this member is not counted
+        idle_s += delay_s  # not the clock, so that a stall of this member is not counted
         delay_s = min(2 * delay_s, GRACE_S)
     transport.close()

@@ -48,7 +48,7 @@ TIMES = "lease_times"
 PROMOTE = "member_promote"
 HASH_SPAN = "hash_span"
 DISK_SHORT = "disk_short"
-DISK_HANGS = "disk_hangs"
+DISK_STALLED = "disk_hangs"
 BACKUP_STATUS = "backup_status"
 """Served only by members that take scheduled backups."""
 

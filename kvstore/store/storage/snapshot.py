@@ -63,15 +63,6 @@ class SnapshotHeader:
     engine: EngineInfo
 
 
-@dataclass(frozen=True, slots=True)
-class NewestSnapshot:
-    """The newest valid snapshot, and the errors of any newer, corrupt ones."""
-
-    path: Path
-    header: SnapshotHeader
-    corrupt: tuple[SnapshotCorruptError, ...]
-
-
 def snapshot_name(index: int, term: int) -> str:
     """Returns a snapshot's file name. Names sort by index."""
     return f"snap-{index:016x}-{term:016x}.kvs"
@@ -419,25 +410,6 @@ def extract_to(disk: Disk, path: Path, target: Path) -> SnapshotHeader:
             disk.unlink(target)
             raise
     return header
-
-
-def newest_valid(disk: Disk, directory: Path) -> NewestSnapshot | None:
-    """Returns the newest snapshot that passes full verification, or None if there are none.
-
-    Raises SnapshotCorruptError if snapshots exist but all are corrupt.
-    """
-    corrupt: list[SnapshotCorruptError] = []
-    for path in snapshots(disk, directory):
-        try:
-            header = verify(disk, path)
-            _check_name(path, path.name, header)
-        except SnapshotCorruptError as error:
-            corrupt.append(error)
-        else:
-            return NewestSnapshot(path, header, tuple(corrupt))
-    if corrupt:
-        raise corrupt[0]
-    return None
 
 
 def prune(disk: Disk, directory: Path, keep: int, newest: Path | None = None) -> list[Path]:

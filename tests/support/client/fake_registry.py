@@ -221,7 +221,7 @@ class FakeRegistry:
                 if behind and left_s <= wait_s:
                     context.abort(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded")
                 response.acknowledged.CopyFrom(
-                    pb.Acknowledged(
+                    pb.AckSummary(
                         complete=not behind,
                         acknowledged=len(self.subscribers) - len(behind),
                         laggards=[pb.Subscriber(id=each, member_id=1) for each in behind],

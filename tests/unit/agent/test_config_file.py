@@ -7,15 +7,15 @@ from pathlib import Path
 import pytest
 
 from kvstore.agent.config import (
-    AgentConfig,
     AgentLogin,
     ClusterConfig,
     ConfigError,
     EnvoyConfig,
     MeshConfig,
 )
-from kvstore.agent.config_file import parse_config, read_config
+from kvstore.agent.config_file import read_config
 from kvstore.model.checks.spec import Check, CommandProbe, GrpcProbe, HttpProbe, TcpProbe, TtlProbe
+from tests.support.agent_config import parse_config
 
 EVERYTHING = """
 endpoints: [https://n1:2379, https://n2:2379]
@@ -71,18 +71,14 @@ services:
 """
 
 
-def parse(text: str) -> AgentConfig:
-    return parse_config(text.encode(), "services.yaml")
-
-
 def test_all_fields() -> None:
-    assert parse(EVERYTHING).cluster == ClusterConfig(
+    assert parse_config(EVERYTHING).cluster == ClusterConfig(
         endpoints=("https://n1:2379", "https://n2:2379"),
         cacert="ca.pem",
         cert="own.pem",
         key="own.key",
     )
-    config = parse(EVERYTHING)
+    config = parse_config(EVERYTHING)
     assert config.command == ("./serve", "--all")
     assert (config.stop_timeout_s, config.stop_with_agent) == (60.0, False)
     payment, small = config.services
@@ -211,16 +207,16 @@ ONE = "services:\n  - service: payment\n    port: 8080\n"
 )
 def test_errors_include_line_and_field(text: str, error: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        parse(text)
+        parse_config(text)
     assert str(caught.value).startswith(error)
 
 
 def test_credentials() -> None:
     services = "services: [{service: a, port: 1}]"
-    assert parse(services).login is None
-    by_password = parse(f"user: al\npassword_file: /run/pw\n{services}").login
+    assert parse_config(services).login is None
+    by_password = parse_config(f"user: al\npassword_file: /run/pw\n{services}").login
     assert by_password == AgentLogin(user="al", password_file=Path("/run/pw"))
-    by_token = parse(f"token_file: /run/token\n{services}").login
+    by_token = parse_config(f"token_file: /run/token\n{services}").login
     assert by_token == AgentLogin(token_file=Path("/run/token"))
     for wrong, message in (
         ("user: al", "set either user and password_file"),
@@ -228,7 +224,7 @@ def test_credentials() -> None:
         ("user: al\npassword: hidden", "use password_file or token_file"),
     ):
         with pytest.raises(ConfigError, match=message) as error:
-            parse(f"{wrong}\n{services}")
+            parse_config(f"{wrong}\n{services}")
         assert "hidden" not in str(error.value)
 
 

@@ -11,13 +11,13 @@ import pytest
 
 from kvstore.agent.accounts import find_account
 from kvstore.agent.config import Account, AgentConfig, ConfigError, OpenPort, check_commands
-from kvstore.agent.config_file import parse_config
 from kvstore.agent.confinement import ConfinedProber, run_as_prefix
 from kvstore.agent.environment import credential_variables, drop_credentials
 from kvstore.cli.options import GLOBAL_OPTIONS
 from kvstore.model.checks.probes import Prober, Target
 from kvstore.model.checks.spec import Check, CommandProbe, Probe, TtlProbe
 from kvstore.model.checks.thresholds import ProbeResult, ProbeVerdict
+from tests.support.agent_config import parse_config
 from tests.support.tools import require
 
 SHOP = Account("shop", 64001, 64002, (64002, 64003), "/srv/shop")
@@ -26,7 +26,7 @@ as_root = pytest.mark.skipif(os.geteuid() != 0, reason="switching users requires
 
 def config_of(service: str, top: str = "") -> AgentConfig:
     text = f"{top}\nservices: [{{service: shop, port: 80, {service}}}]"
-    config = parse_config(text.encode(), "services.yaml")
+    config = parse_config(text)
     check_commands(config)
     return config
 

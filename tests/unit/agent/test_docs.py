@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from kvstore.agent.config_file import parse_config
 from kvstore.agent.containers.labels import SUPPORTED_LABELS
 from kvstore.agent.exits import EXIT_MEANINGS
+from tests.support.agent_config import parse_config
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 PAGE = (DOCS / "how-to/agent.md").read_text()
@@ -22,7 +22,7 @@ def test_exit_codes() -> None:
 def test_example_file_parses() -> None:
     section = PAGE.split("## Configuration file")[1]
     text = section.split("```yaml\n")[1].split("```")[0]
-    payment, db = parse_config(text.encode(), "docs/how-to/agent.md").services
+    payment, db = parse_config(text).services
     assert [check.title for check in payment.checks] == ["ready", "tcp", "grpc", "cmd", "ttl"]
     assert (db.service, db.address) == ("db", "10.0.1.9")
 

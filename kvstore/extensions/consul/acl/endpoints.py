@@ -21,7 +21,7 @@ from kvstore.extensions.consul.acl.store import (
 from kvstore.extensions.consul.catalog.change_index import ChangeIndex
 from kvstore.extensions.consul.catalog.lookups import serialize
 from kvstore.extensions.consul.catalog.view import ConsulView
-from kvstore.extensions.consul.http.body_fields import ACL_QUESTION, ACL_RECORDS, read
+from kvstore.extensions.consul.http.body_fields import ACL_CHECK, ACL_RECORDS, read
 from kvstore.extensions.consul.http.consistency import confirm_read
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, Handler
@@ -233,11 +233,11 @@ class AclEndpoints:
         in `?registration`, but not the other spellings of its name."""
         note_kind(None)
         body = await req.json()
-        if not isinstance(body, list) or len(body) > limits.ACL_QUESTIONS_MAX:
-            text = f"Bad request: expected a list of at most {limits.ACL_QUESTIONS_MAX} permissions"
+        if not isinstance(body, list) or len(body) > limits.ACL_CHECKS_MAX:
+            text = f"Bad request: expected a list of at most {limits.ACL_CHECKS_MAX} permissions"
             raise ApiError(HTTPStatus.BAD_REQUEST, text)
-        questions = [read(ACL_QUESTION, each) for each in body]
-        if not all(self._allows(req.permissions, each) for each in questions):
+        checks = [read(ACL_CHECK, each) for each in body]
+        if not all(self._allows(req.permissions, each) for each in checks):
             await self._users.try_catch_up()
             await req.authenticate(self._context.authenticator)
         for name in req.values("registration"):
@@ -246,15 +246,15 @@ class AclEndpoints:
                 self._authorizer.require_registration(
                     instance, self._view.spellings(instance.service)
                 )
-        answers = [{**each, "Allow": self._allows(req.permissions, each)} for each in questions]
+        answers = [{**each, "Allow": self._allows(req.permissions, each)} for each in checks]
         return ConsulResult(answers)
 
-    def _allows(self, permissions: UserPermissions | None, question: Fields) -> bool:
-        resource, access = question.get("Resource", ""), _LEVELS.get(question.get("Access", ""))
+    def _allows(self, permissions: UserPermissions | None, check: Fields) -> bool:
+        resource, access = check.get("Resource", ""), _LEVELS.get(check.get("Access", ""))
         if access is None or resource not in (*NAMED, *UNNAMED):
-            text = f"Bad request: invalid resource or access level in {question!r:.200}"
+            text = f"Bad request: invalid resource or access level in {check!r:.200}"
             raise ApiError(HTTPStatus.BAD_REQUEST, text)
-        name = question.get("Segment", "") if resource in NAMED else ""
+        name = check.get("Segment", "") if resource in NAMED else ""
         if permissions is None:
             return True
         if permissions.rules is not None:

@@ -338,9 +338,9 @@ class AclStore:
                 id_, name = link.get("ID", ""), link.get("Name", "")
                 found = self.find(kind, id_) if id_ else self.find_by_name(kind, name)
                 if found is None:
-                    wanted = json.dumps((id_ or name)[:256])
+                    requested = json.dumps((id_ or name)[:256])
                     raise server_error(
-                        f"No such ACL {kind} with {'ID' if id_ else 'name'} {wanted}"
+                        f"No such ACL {kind} with {'ID' if id_ else 'name'} {requested}"
                     )
                 keys[found.key] = None
         return tuple(keys)

@@ -525,4 +525,4 @@ ACL_RECORDS: Final = {
         }
     ),
 }
-ACL_QUESTION: Final = ObjectSchema({"Resource": _string, "Segment": _string, "Access": _string})
+ACL_CHECK: Final = ObjectSchema({"Resource": _string, "Segment": _string, "Access": _string})

@@ -107,7 +107,7 @@ class KeyIndex:
         self._node = node
         self._prefix = prefix
         self._prefixes = prefix, NOTES, LOCKS, DELAYS, SESSIONS
-        self._wanted = asyncio.Event()
+        self._requested = asyncio.Event()
         self._is_loaded = False
         self._changed: set[bytes] | None = None
         """While loading, the keys that have changed since it began."""
@@ -124,7 +124,7 @@ class KeyIndex:
     def ready(self) -> bool:
         """Whether the index is complete. If not, requests that it be loaded."""
         if not self._is_loaded:
-            self._wanted.set()
+            self._requested.set()
         return self._is_loaded
 
     def pair(self, key: bytes) -> bytes | None:
@@ -173,10 +173,10 @@ class KeyIndex:
         """Loads the index when it is needed, until canceled."""
         unsubscribe = self._node.kv.subscribe(self._apply, *self._prefixes)
         try:
-            while await self._wanted.wait():
+            while await self._requested.wait():
                 if self._node.clock() >= self._reload_at:
                     await self._load()
-                self._wanted.clear()
+                self._requested.clear()
         finally:
             unsubscribe()
             self._drop(0)

@@ -182,7 +182,7 @@ DELETE: Final = "delete"
 
 _COMPACT: Final = json.JSONEncoder(separators=(",", ":"))
 _LEASE_BITS: Final = 64
-_USUAL_ID: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_CANONICAL_ID: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class Session(NamedTuple):
@@ -271,9 +271,9 @@ def lease_of(session_id: str) -> int:
     if not session_id:
         return 0
     try:
-        is_usual = _USUAL_ID.fullmatch(session_id)  # `UUID` takes three times as long
+        is_canonical = _CANONICAL_ID.fullmatch(session_id)  # `UUID` takes three times as long
         return int(
-            session_id[19:23] + session_id[24:] if is_usual else UUID(session_id).hex[16:], 16
+            session_id[19:23] + session_id[24:] if is_canonical else UUID(session_id).hex[16:], 16
         )
     except ValueError:
         return 0

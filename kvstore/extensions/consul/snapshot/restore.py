@@ -96,12 +96,12 @@ class Restore:
         reader = StateReader(self._node, self._prefixes[KEY], self._revision)
         async for current, ephemeral, locked in reader.records():
             identity = (current.kind, current.name)
-            wanted = saved.get(identity)
-            if wanted is not None and _is_same(current, wanted):
+            desired = saved.get(identity)
+            if desired is not None and _is_same(current, desired):
                 del saved[identity]
             elif current.kind == KEY and (ephemeral or locked):
                 self.skipped += saved.pop(identity, None) is not None
-            elif wanted is None and (not ephemeral or _query_name(current) in query_names):
+            elif desired is None and (not ephemeral or _query_name(current) in query_names):
                 obsolete.append(current._replace(value=b"") if current.kind == KEY else current)
         cost = 0
         async for record in time_sliced(saved.values()):

@@ -92,7 +92,7 @@ class Account:
         """Switches the client to `plan`. Any allowance from the previous plan is returned to the
         leader."""
         self.plan = plan
-        self.allowance.until = self.allowance.refused_until = 0.0
+        self.allowance.until = self.allowance.rejected_until = 0.0
         self._base_headers = base_headers(self.client, plan)
         self._limit_headers = self._base_headers
         self._metadata = client_metadata(self.client, plan)
@@ -185,7 +185,7 @@ class Account:
     def decline_grant(self, grant: Grant, requested_at: float) -> None:
         """Marks a grant for a previous plan to be returned to the leader."""
         self.allowance.fill(grant, 0, requested_at)
-        self.allowance.until = self.allowance.refused_until = 0.0
+        self.allowance.until = self.allowance.rejected_until = 0.0
 
     def deny_over_quota(self, now: float) -> bytes:
         """Denies a request because the quota is exhausted.

@@ -168,7 +168,7 @@ class Authorizer:
 
     def _wait_for_grant(self, account: Account, call: Call, now: float) -> UnaryResult:
         """Handles a request when the local allowance is empty."""
-        if now < account.allowance.refused_until:
+        if now < account.allowance.rejected_until:
             return account.deny_over_quota(now)
         if now < self._no_leader_until and account.pending_plan is None:
             account.failed += 1

@@ -80,7 +80,7 @@ def _calls(node: SourceNode) -> int:
     return count
 
 
-def _client(name: str, read_key: KeyReader, node: SourceNode) -> pb.WantedClient:
+def _client(name: str, read_key: KeyReader, node: SourceNode) -> pb.DesiredClient:
     fields = Fields(node)
     plan = fields.take("plan", lambda it: read_plan_name(it.text()))
     keys: list[bytes] = []
@@ -92,7 +92,7 @@ def _client(name: str, read_key: KeyReader, node: SourceNode) -> pb.WantedClient
                 f"`kvstore gateway key revoke {name:.64}`"
             )
     fields.finish()
-    return pb.WantedClient(name=read_client_name(name), plan=plan, sha256=keys)
+    return pb.DesiredClient(name=read_client_name(name), plan=plan, sha256=keys)
 
 
 def _digest(node: SourceNode, read_key: KeyReader) -> bytes:

@@ -19,7 +19,7 @@ class LocalAllowance:
         "idle",
         "length_ms",
         "most",
-        "refused_until",
+        "rejected_until",
         "reset_at",
         "rest",
         "starts",
@@ -30,7 +30,7 @@ class LocalAllowance:
         self.calls = 0
         self.until = 0.0
         """The expiry time of the allowance."""
-        self.refused_until = 0.0
+        self.rejected_until = 0.0
         """The time before which no new grant is requested."""
         self.most = 0
         """The limit that is closest to exhaustion."""
@@ -63,7 +63,7 @@ class LocalAllowance:
         self.starts = grant.starts
         self.idle = -1
         if not grant.calls:
-            self.refused_until = min(self.reset_at, requested_at + RETRY_INTERVAL_S)
+            self.rejected_until = min(self.reset_at, requested_at + RETRY_INTERVAL_S)
         return passing
 
     def unused(self, now: float) -> int:

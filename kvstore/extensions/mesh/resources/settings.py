@@ -483,11 +483,11 @@ _MESH_CONFIG: Final = Message(
                 name,
                 TEXT,
                 "",
-                unsupported=why if is_refused else "",
-                ignored="" if is_refused else why,
+                unsupported=why if is_unsupported else "",
+                ignored="" if is_unsupported else why,
             )
-            for is_refused, left_out in ((True, _UNSUPPORTED), (False, _IGNORED))
-            for why, names in left_out.items()
+            for is_unsupported, fields in ((True, _UNSUPPORTED), (False, _IGNORED))
+            for why, names in fields.items()
             for name in names
         ),
     ),

@@ -157,10 +157,10 @@ def _resource_name(resource: AnyResource) -> Any:
 
 
 def _route(route: RouteSummary) -> Any:
-    return pb.Way(
+    return pb.Route(
         calls=route.calls,
         goals=[
-            pb.Goal(
+            pb.Destination(
                 host=each.host,
                 subset=each.subset,
                 share=each.share,
@@ -180,5 +180,5 @@ def _proxy(proxy: Proxy) -> Any:
         name=proxy.name,
         agent=proxy.agent,
         resources=[pb.Resource(**each._asdict()) for each in proxy.resources],
-        refused=[pb.Refusal(**each._asdict()) for each in proxy.refused],
+        refused=[pb.Nack(**each._asdict()) for each in proxy.refused],
     )

@@ -182,9 +182,9 @@ class Publisher(Reconciler):
             return
         if self._ownership.has_node(entry) or self._is_denied(name.of, healthy):
             return
-        if name.namespace == DEFAULT_NAMESPACE and "." in (wanted := curator_names(instance)[0]):
+        if name.namespace == DEFAULT_NAMESPACE and "." in (desired := curator_names(instance)[0]):
             owners = self._dotted_names.setdefault(name.of, {})
-            owners.setdefault(wanted, self._ownership.namespaced(wanted))
+            owners.setdefault(desired, self._ownership.namespaced(desired))
         path = self._paths[name] = self._base + "/".join(
             curator_names(instance, self._ownership.namespaced)
         )

@@ -72,8 +72,8 @@ class RegistryApi(GrpcService):
         self._interceptors.session(
             table,
             self.path + "HeartbeatStream",
-            lambda outlet: HeartbeatSession(
-                self._registry, self.header, outlet, self._interceptors, self._authorize_heartbeat
+            lambda writer: HeartbeatSession(
+                self._registry, self.header, writer, self._interceptors, self._authorize_heartbeat
             ),
         )
 
@@ -291,7 +291,7 @@ class RegistryApi(GrpcService):
             instance=None if entry is None else messages.instance_message(entry),
             routable=explanation.routable,
             findings=[
-                pb.Finding(rule=each.rule, passes=each.passes, text=each.text)
+                pb.RuleResult(rule=each.rule, passes=each.passes, text=each.text)
                 for each in explanation.findings
             ],
             recent=[messages.past_event(event) for event in explanation.recent],

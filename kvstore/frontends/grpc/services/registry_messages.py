@@ -335,11 +335,11 @@ def past_event(record: HistoryEvent) -> Any:
 
 
 def self_preservation_message(note: SelfPreservationRecord | None) -> Any:
-    """Returns the Guard message for a self-preservation record, or None if there is none."""
+    """Returns the message for a self-preservation record, or None if there is none."""
     if note is None:
         return None
     state = note.fields
-    return pb.Guard(
+    return pb.SelfPreservationState(
         since_ms=_time_ms(state.get("since")),
         until_ms=_time_ms(state.get("until")),
         held=_count(state.get("silent")),
@@ -355,7 +355,7 @@ def _count(value: Any) -> int:
 def invalid_entry_messages(invalid_keys: Mapping[bytes, str]) -> list[Any]:
     """Returns messages for invalid keys under the registry's prefix, each with the reason."""
     return [
-        pb.Stray(key=key.decode("utf-8", "backslashreplace"), problem=problem)
+        pb.InvalidEntry(key=key.decode("utf-8", "backslashreplace"), problem=problem)
         for key, problem in sorted(invalid_keys.items())
     ]
 
@@ -383,10 +383,10 @@ def encoded_summaries(summaries: Sequence[Summary]) -> bytes:
 
 
 def acknowledged_message(acknowledged: AckResult | None) -> Any:
-    """Returns the Acknowledged message, or None if the request did not wait."""
+    """Returns the AckSummary message, or None if the request did not wait."""
     if acknowledged is None:
         return None
-    return pb.Acknowledged(
+    return pb.AckSummary(
         complete=acknowledged.complete,
         acknowledged=acknowledged.acknowledged,
         laggards=[

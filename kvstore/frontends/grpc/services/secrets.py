@@ -90,7 +90,7 @@ class SecretService(GrpcService):
         response = pb.ResealResponse(newest_key=cipher.active_key_id)
         async for kv in store.scan_prefix(PREFIX, _PAGE):
             if key_id(kv.value) not in ("", cipher.active_key_id):
-                await _reseal(store, cipher, kv)
+                await _reencrypt(store, cipher, kv)
                 response.resealed += 1
         for other in self.others:
             response.resealed += await other.reseal()
@@ -132,7 +132,7 @@ def _plaintext(cipher: SecretCipher, kv: kv_pb2.KeyValue) -> bytes:
     return decrypt_value(cipher, kv, f"secret {_name(kv)!r}")
 
 
-async def _reseal(store: AsyncKV, cipher: SecretCipher, kv: kv_pb2.KeyValue) -> None:
+async def _reencrypt(store: AsyncKV, cipher: SecretCipher, kv: kv_pb2.KeyValue) -> None:
     """Re-encrypts a secret with the newest key, preserving its lease. Retries with the new value
     after a concurrent write."""
     for _ in range(_ATTEMPTS):

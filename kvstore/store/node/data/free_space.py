@@ -34,14 +34,14 @@ from kvstore.store.node.limits import (
     ENOUGH_FREE_DISK_BYTES,
     MIN_FREE_DISK_BYTES,
 )
-from kvstore.store.node.peer_rpc import DISK_HANGS, DISK_SHORT, MALFORMED_REQUEST, PeerRpcClient
+from kvstore.store.node.peer_rpc import DISK_SHORT, DISK_STALLED, MALFORMED_REQUEST, PeerRpcClient
 from kvstore.store.node.threads import Report
 from kvstore.store.node.transport import PeerTransport
 from raft.messages import Append, CommitNotice, Heartbeat, InstallSnapshot, Message, TimeoutNow
 
 _LOG = logging.getLogger(__name__)
 _FROM_LEADERS = (Append, CommitNotice, Heartbeat, InstallSnapshot, TimeoutNow)
-_PROBLEMS: Final = (DISK_SHORT, DISK_HANGS)
+_PROBLEMS: Final = (DISK_SHORT, DISK_STALLED)
 """Each problem has its own RPC, because older members know only the first."""
 
 
@@ -95,7 +95,7 @@ class DiskMonitor:
     @property
     def problem(self) -> EtcdError | None:
         """The error that clients currently get because of a disk problem, or None."""
-        if DISK_HANGS in self._problems:
+        if DISK_STALLED in self._problems:
             return errors.DISK_STALLED
         if self.fenced:
             return errors.MEMBER_FENCED
@@ -109,7 +109,7 @@ class DiskMonitor:
     @property
     def _reported(self) -> frozenset[str]:
         """The problems to report. Like a stalled member, one under repair cannot replace a peer."""
-        return self._problems | {DISK_HANGS} if self._runtime.repairing else self._problems
+        return self._problems | {DISK_STALLED} if self._runtime.repairing else self._problems
 
     async def watch(self) -> None:
         """Monitors the disks until it is canceled."""
@@ -158,7 +158,7 @@ class DiskMonitor:
         before = self._problems
         short = DISK_SHORT in before
         is_short = self.free_bytes < (ENOUGH_FREE_DISK_BYTES if short else MIN_FREE_DISK_BYTES)
-        detected = {DISK_SHORT: is_short, DISK_HANGS: self._is_stalled()}
+        detected = {DISK_SHORT: is_short, DISK_STALLED: self._is_stalled()}
         self._problems = frozenset(problem for problem in _PROBLEMS if detected[problem])
         if is_short != short:
             _LOG.warning(
@@ -169,8 +169,8 @@ class DiskMonitor:
                 if is_short
                 else "sufficient again",
             )
-        if detected[DISK_HANGS] != (DISK_HANGS in before):
-            if detected[DISK_HANGS]:
+        if detected[DISK_STALLED] != (DISK_STALLED in before):
+            if detected[DISK_STALLED]:
                 _LOG.error(
                     "the disk is stalled: I/O has neither completed nor failed within the timeout"
                 )
@@ -208,13 +208,13 @@ class DiskMonitor:
             self._set_low_on_space(
                 not able and any(kind == DISK_SHORT for kind, _ in self._peer_problems)
             )
-        unable = self.fenced or DISK_HANGS in self._problems
+        unable = self.fenced or DISK_STALLED in self._problems
         self.write_error = self.problem if unable else None
         return others if spare else ()
 
     def is_unable(self, member_id: int) -> bool:
         """Returns whether another member reports that it cannot take part in a quorum."""
-        return (DISK_HANGS, member_id) in self._peer_problems
+        return (DISK_STALLED, member_id) in self._peer_problems
 
     def has_problem(self, member_id: int) -> bool:
         """Returns whether another member reports that its disk is nearly full or stalled."""

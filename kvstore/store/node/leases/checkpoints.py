@@ -160,12 +160,12 @@ class LeaseCheckpointer:
         the previous leader did not outlast the TTL, this one may not either, so it does not wait.
         """
         lessor, ttl_s = self._lessor, lease.ttl_s
-        usual_s = min(LEASE_CHECKPOINT_INTERVAL_S, ttl_s / 2)
-        needed_s = usual_s if ttl_s >= LEASE_CHECKPOINT_MIN_TTL_S else math.inf
+        interval_s = min(LEASE_CHECKPOINT_INTERVAL_S, ttl_s / 2)
+        needed_s = interval_s if ttl_s >= LEASE_CHECKPOINT_MIN_TTL_S else math.inf
         extension_s = 0.0
         if lessor.is_inherited(lease.id):
             extension_s = self._election_s  # The next leader adds it again.
-            if self._previous_tenure_s < 2 * (usual_s + self._election_s):
+            if self._previous_tenure_s < 2 * (interval_s + self._election_s):
                 needed_s = _STEP_S
         elif now - lessor.renewed_at(lease.id) < needed_s:
             return 0  # Most leases end here, without a look at the leader's stalls.

@@ -44,11 +44,11 @@ class DiskHeadroom:
         """Whether the store is too large for its disk."""
         return self._excess_bytes > 0
 
-    def take_step(self, used_bytes: int, is_wanted: bool) -> int:
-        """Returns how much to free, which is 0 unless the store grows or a write wants space."""
+    def take_step(self, used_bytes: int, is_needed: bool) -> int:
+        """Returns how much to free, which is 0 unless the store grows or a write needs space."""
         if self._smallest_bytes is None:
             return 0
-        if not is_wanted and used_bytes < self._smallest_bytes + _GROWTH_BYTES:
+        if not is_needed and used_bytes < self._smallest_bytes + _GROWTH_BYTES:
             return 0
         self._smallest_bytes = used_bytes
         return self._excess_bytes + used_bytes // _STEP_DIVISOR

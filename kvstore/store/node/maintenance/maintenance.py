@@ -354,7 +354,7 @@ class Maintenance:
         Raises DISK_SPACE_LOW if disk space, not the quota, is exhausted.
         """
         if self.disk.low_on_space:
-            self.quota.space_wanted.set()
+            self.quota.space_needed.set()
             raise DISK_SPACE_LOW
         if is_full := self.quota.is_full(cost_bytes):
             self.alarm_soon(rpc_pb2.NOSPACE)

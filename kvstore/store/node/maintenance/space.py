@@ -126,12 +126,12 @@ class SpaceManager:
         """Waits less while writes arrive at a full store, because they exceed its quota."""
         if not self._only_when_full or self._node.machine.alarms:
             await asyncio.sleep(self._interval_s)
-        elif self._quota.space_wanted.is_set():
+        elif self._quota.space_needed.is_set():
             await asyncio.sleep(self._interval_s / 10)
         else:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._interval_s):
-                    await self._quota.space_wanted.wait()
+                    await self._quota.space_needed.wait()
 
     async def watch_sparse_pages(self, measure: Callable[[], Awaitable[None]]) -> None:
         """Measures a nearly full store whenever a sixteenth of its versions has changed.
@@ -223,7 +223,7 @@ class SpaceManager:
         self._headroom.update(used, self._disk.data_free_bytes)
         if not (policy.may_be_due(used) or self._headroom.is_short):
             self._quota.history_bytes, self._quota.live_bytes = 0, used
-            self._quota.space_wanted.clear()
+            self._quota.space_needed.clear()
             self._full_at_bytes, self._is_making_room = None, False
             self._quota.measured(0)
             await self._clear_alarms(used)
@@ -248,13 +248,13 @@ class SpaceManager:
                 self._warn(kept - 2 * history)
             self._quota.measured(kept - _HISTORY_MARGIN * history if is_known else 0)
         await self._clear_alarms(kept - history)
-        is_wanted = self._is_space_wanted(used)
+        is_needed = self._is_space_needed(used)
         if not self._only_when_full:
             await self._compact_to(policy.target(used, compacted))
-        elif is_wanted and are_gaps_known and node.machine.compact_revision == compacted:
+        elif is_needed and are_gaps_known and node.machine.compact_revision == compacted:
             await self._make_room(used, history, spare_journal)
         if node.machine.compact_revision == compacted:
-            await self._relieve_disk(self._headroom.take_step(used, is_wanted), history)
+            await self._relieve_disk(self._headroom.take_step(used, is_needed), history)
 
     def _estimate_new_gaps(self) -> None:
         """Counts what a compaction has freed within pages, until the gaps are measured again.
@@ -275,21 +275,21 @@ class SpaceManager:
             machine.sparse_bytes += min(gap_bytes, self._quota_bytes // _STEP_DIVISOR)
             self._are_gaps_estimated = True
 
-    def _is_space_wanted(self, used_bytes: int) -> bool:
+    def _is_space_needed(self, used_bytes: int) -> bool:
         """Returns whether a write has found the store full, on any member.
 
         That holds until the store is within its quota, because one compaction may not free enough.
         """
-        is_wanted = self._quota.space_wanted.is_set()
-        self._quota.space_wanted.clear()
+        is_needed = self._quota.space_needed.is_set()
+        self._quota.space_needed.clear()
         if used_bytes < self._quota_bytes:
             self._full_at_bytes, self._is_making_room = None, False
-            return is_wanted
+            return is_needed
         if self._full_at_bytes is None:
             self._full_at_bytes = used_bytes
         elif used_bytes > self._full_at_bytes + self._quota_bytes // _GROWTH_DIVISOR:
-            is_wanted = True
-        self._is_making_room |= is_wanted
+            is_needed = True
+        self._is_making_room |= is_needed
         return self._is_making_room
 
     async def _make_room(self, used_bytes: int, history_bytes: int, journal_bytes: int) -> None:

@@ -53,7 +53,7 @@ class QuotaTracker:
         """With compaction by size: how much history it is known to be able to free."""
         self.live_bytes = 0
         """With compaction by size: an estimate of the rest, or 0 until it has been measured."""
-        self.space_wanted = asyncio.Event()
+        self.space_needed = asyncio.Event()
         """Set when a write finds the store full, and cleared by compaction by size."""
 
     def measured(self, live_bytes: int) -> None:
@@ -68,7 +68,7 @@ class QuotaTracker:
         machine = self._core.machine
         is_over = machine.over_quota(cost_bytes)
         if cost_bytes and (is_over or (machine.alarms and self._has_alarm)):
-            self.space_wanted.set()
+            self.space_needed.set()
         if not (is_over and machine.config.quota_counts_use):
             return is_over
         live_bytes, compacted, until = self._live

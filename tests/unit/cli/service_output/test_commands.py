@@ -65,7 +65,7 @@ class Registry(FakeRegistry):
 
     def _Explain(self, request: Any, context: Any) -> Any:
         self.requests.append(request)
-        finding = pb.Finding(rule="heartbeat", passes=False, text="none")
+        finding = pb.RuleResult(rule="heartbeat", passes=False, text="none")
         return pb.ExplainResponse(findings=[finding], verdict="it missed its heartbeat")
 
     def _CreateNamespace(self, request: Any, context: Any) -> Any:

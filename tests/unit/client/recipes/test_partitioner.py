@@ -163,7 +163,7 @@ def test_partitioner_handles_lower_revision_after_restore(
             ours.leave()
             ours.join()
             assert len(ours.acquire(timeout=5)) == 1
-            ours._recipe.see([ours.key], 1, anew=True)  # as after a reload of the tree cache
+            ours._recipe.see([ours.key], 1, reloaded=True)  # as after a reload of the tree cache
             assert ours.state is PartitionState.RELEASE
 
 

@@ -20,7 +20,6 @@ from kvstore.store.storage.snapshot import (
     extract_to,
     image,
     image_reader,
-    newest_valid,
     prune,
     quick_check,
     raw_chunks,
@@ -116,34 +115,6 @@ def test_every_truncation_and_appended_byte_is_detected(disk: FakeDisk) -> None:
                 look(disk, path)
 
 
-def test_newest_valid_snapshot_is_found_and_corrupt_ones_are_reported(disk: FakeDisk) -> None:
-    assert newest_valid(disk, DIRECTORY) is None
-    for index in (5, 10, 200):
-        make(disk, index)
-    newest = newest_valid(disk, DIRECTORY)
-    assert newest is not None
-    assert newest.header.index == 200
-    disk.content(newest.path)[30] ^= 1
-    newest = newest_valid(disk, DIRECTORY)
-    assert newest is not None
-    assert newest.header.index == 10
-    assert [error.path.name for error in newest.corrupt] == [
-        "snap-00000000000000c8-0000000000000003.kvs"
-    ]
-
-
-def test_error_if_all_snapshots_are_corrupt(disk: FakeDisk) -> None:
-    disk.content(make(disk, 5))[30] ^= 1
-    with pytest.raises(SnapshotCorruptError):
-        newest_valid(disk, DIRECTORY)
-
-
-def test_renamed_snapshot_is_invalid(disk: FakeDisk) -> None:
-    disk.rename(make(disk, 5), DIRECTORY / "snap-0000000000000006-0000000000000003.kvs")
-    with pytest.raises(SnapshotCorruptError, match="does not match the name"):
-        newest_valid(disk, DIRECTORY)
-
-
 def test_prune_does_not_count_snapshots_that_are_ahead_of_the_state(disk: FakeDisk) -> None:
     paths = [make(disk, index) for index in (5, 10, 16, 100, 200)]
     assert prune(disk, DIRECTORY, keep=2, newest=paths[2]) == [paths[0]]
@@ -225,11 +196,9 @@ def test_crash_at_any_operation_leaves_old_or_new_snapshot() -> None:
                 make(disk, 9)
             except Crashed:
                 disk.crash(random.Random(seed).randrange)
-                newest = newest_valid(disk, DIRECTORY)
-                assert newest is not None
-                assert newest.header.index in (5, 9)
-                assert newest.corrupt == ()
-                seen.add(newest.header.index)
+                indexes = [verify(disk, path).index for path in snapshots(disk, DIRECTORY)]
+                assert indexes in ([5], [9, 5])
+                seen.add(indexes[0])
                 remove_unfinished(disk, DIRECTORY)
                 assert all(name.endswith(".kvs") for name in disk.list(DIRECTORY))
             else:
@@ -249,7 +218,7 @@ def test_disk_failure_at_any_step_is_reported() -> None:
         with pytest.raises(DiskError):
             make(disk, 5, body)
         disk.fail_at = -1
-        assert newest_valid(disk, DIRECTORY) is None or step == healthy.steps - 1
+        assert not snapshots(disk, DIRECTORY) or step == healthy.steps - 1
     assert healthy.steps >= 8
 
 

@@ -45,7 +45,7 @@ class Simulation:
     def call(self, member: int) -> bool:
         stock, now = self.stocks[member], self.now_ms / 1000
         passes = stock.take(now)
-        if not passes and now >= stock.refused_until:
+        if not passes and now >= stock.rejected_until:
             self._give_back(stock, now)
             clock_ms = self.now_ms + self.skew_ms
             grant = self.ledger.grant(ALICE, self.limits, 1, clock_ms)
