@@ -67,8 +67,8 @@ def _resolve(values: dict[str, int]) -> dict[Setting, int]:
 
 _TINY = _resolve(
     {
-        "live_counts.COUNT_SEGMENT_KEYS": 2,
-        "live_counts.SLICE_COUNTED": 2,
+        "reads.key_counts.COUNT_SEGMENT_KEYS": 2,
+        "reads.key_counts.SLICE_COUNTED": 2,
         "mvcc.STALE_RUN": 1,
         "reads.ranges.RANGE_CACHE_KEYS": 1,
         "reads.ranges.SLICE_RECORDS": 2,
