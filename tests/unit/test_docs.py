@@ -67,6 +67,14 @@ FOREIGN_NAMES = {
     *("zookeeper.connect", "zookeeper.hosts"),
     *("asgi.py", "conftest.py", "wsgi.py"),
 }
+REMOVED_NAMES = {
+    *("--at-least", "--doors", "--healthy-or-else-all", "--only-labelled", "--without-cluster"),
+    *("kvstore_stands_aside", "kvstore_disk_hangs", "kvstore_long_loop_turns_total"),
+    *("kvstore_gateway_calls_total", "kvstore_gateway_grant_questions_total"),
+    "kvstore_mesh_left_out_instances",
+    *("Watch.trouble", "TlsError.lasting", "LeastRequests.under_way", "WantedClient"),
+}
+"""Names that only the changelog may show, in its upgrade steps."""
 DNS_NAMES = (".kv.local", ".consul")
 """Suffixes of kvstore's DNS zones."""
 FAULT_NAMES = {*POINTS, *CHOICES}
@@ -107,6 +115,11 @@ def text_of(path: Path) -> str:
 
 
 @cache
+def removed_names(path: Path) -> set[str]:
+    """Returns the names that a page may show although they no longer exist."""
+    return REMOVED_NAMES if path.name == "CHANGELOG.md" else set()
+
+
 def spans(path: Path) -> list[str]:
     """Returns the inline code spans outside fenced blocks, without a trailing `()`."""
     return [span.removesuffix("()") for span in SPAN.findall(FENCE.sub("", text_of(path)))]
@@ -260,7 +273,8 @@ def problem(span: str) -> str | None:
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_named_code_exists(path: Path) -> None:
-    errors = [f"`{span}`: {why}" for span in spans(path) if (why := problem(span))]
+    named = [span for span in spans(path) if span not in removed_names(path)]
+    errors = [f"`{span}`: {why}" for span in named if (why := problem(span))]
     assert not errors, f"{path.relative_to(ROOT)}:\n" + "\n".join(errors)
 
 
@@ -369,7 +383,7 @@ def is_flag(flag: str) -> bool:
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: p.name)
 def test_flags_exist(path: Path) -> None:
     text = "\n".join([*spans(path), blocks(path)])
-    flags = set(FLAG.findall(text)) - FOREIGN_FLAGS
+    flags = set(FLAG.findall(text)) - FOREIGN_FLAGS - removed_names(path)
     missing = {flag for flag in flags if not is_flag(flag)}
     assert not missing, f"{path.relative_to(ROOT)}: {sorted(missing)}"
 
