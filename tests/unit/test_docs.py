@@ -114,12 +114,12 @@ def text_of(path: Path) -> str:
     return path.read_text(encoding="utf-8")
 
 
-@cache
 def removed_names(path: Path) -> set[str]:
     """Returns the names that a page may show although they no longer exist."""
     return REMOVED_NAMES if path.name == "CHANGELOG.md" else set()
 
 
+@cache
 def spans(path: Path) -> list[str]:
     """Returns the inline code spans outside fenced blocks, without a trailing `()`."""
     return [span.removesuffix("()") for span in SPAN.findall(FENCE.sub("", text_of(path)))]
