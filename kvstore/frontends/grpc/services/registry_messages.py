@@ -11,6 +11,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from kvstore.base.timestamps import rfc3339
 from kvstore.frontends.grpc.encoding import length_delimited, serialize
 from kvstore.model import fields
 from kvstore.model.checks.spec import BadCheckError, check_from_json
@@ -27,7 +28,7 @@ from kvstore.model.instances import (
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DEFAULT_GRACE_S, TAGS_MAX
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.routability import StandbyRule
-from kvstore.model.times import milliseconds, rfc3339
+from kvstore.model.times import milliseconds
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry import limits
 from kvstore.registry.catalog import CatalogEntry, SelfPreservationRecord
@@ -335,11 +336,11 @@ def past_event(record: HistoryEvent) -> Any:
 
 
 def self_preservation_message(note: SelfPreservationRecord | None) -> Any:
-    """Returns the Guard message for a self-preservation record, or None if there is none."""
+    """Returns the message for a self-preservation record, or None if there is none."""
     if note is None:
         return None
     state = note.fields
-    return pb.Guard(
+    return pb.SelfPreservationState(
         since_ms=_time_ms(state.get("since")),
         until_ms=_time_ms(state.get("until")),
         held=_count(state.get("silent")),
@@ -355,7 +356,7 @@ def _count(value: Any) -> int:
 def invalid_entry_messages(invalid_keys: Mapping[bytes, str]) -> list[Any]:
     """Returns messages for invalid keys under the registry's prefix, each with the reason."""
     return [
-        pb.Stray(key=key.decode("utf-8", "backslashreplace"), problem=problem)
+        pb.InvalidEntry(key=key.decode("utf-8", "backslashreplace"), problem=problem)
         for key, problem in sorted(invalid_keys.items())
     ]
 
@@ -383,10 +384,10 @@ def encoded_summaries(summaries: Sequence[Summary]) -> bytes:
 
 
 def acknowledged_message(acknowledged: AckResult | None) -> Any:
-    """Returns the Acknowledged message, or None if the request did not wait."""
+    """Returns the AckSummary message, or None if the request did not wait."""
     if acknowledged is None:
         return None
-    return pb.Acknowledged(
+    return pb.AckSummary(
         complete=acknowledged.complete,
         acknowledged=acknowledged.acknowledged,
         laggards=[
