@@ -79,8 +79,8 @@ fix: setup-dev ## Reformat the code and apply automatic lint fixes
 	$(PY) -m ruff check --fix setup.py scripts packaging/client raft kvstore tests protos benchmarks examples deploy
 	$(PY) -m ruff format setup.py scripts packaging/client raft kvstore tests protos benchmarks examples deploy
 
-bench: compiled ## Compare with Consul, CoreDNS and etcd (30 minutes, after `make compiled`); for chosen etcd loads: make bench BENCH="--only put --nodes 3"
-	$(PY) -m $(if $(BENCH),benchmarks $(BENCH),benchmarks.comparison)
+bench: compiled ## Compare with Consul, CoreDNS and etcd (up to 30 minutes, after `make compiled`); for one tool: make bench BENCH="etcd-tool --only put"
+	$(PY) -m benchmarks $(or $(BENCH),comparison)
 
 docs: setup ## Build the documentation site in build/site; fail on any warning
 	@scripts/docs

@@ -1,13 +1,12 @@
 """Measures the cost of the audit log as the leader's CPU time per put.
 
-Usage: `python -m benchmarks.audit [MEMBERS]`. A cluster with the log and one without run at the
-same time, so that other load affects both.
+A cluster with the log and one without run at the same time, so that other load affects both.
 """
 
 from __future__ import annotations
 
+import argparse
 import statistics
-import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -56,8 +55,9 @@ def _leader(cluster: TemporaryCluster) -> Member:
     raise RuntimeError("the cluster has no leader")
 
 
-def main() -> None:
-    size = int(sys.argv[1]) if len(sys.argv) > 1 else 3
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
+    parser.add_argument("members", type=int, nargs="?", default=3, help="cluster size (default: 3)")
+    size = parser.parse_args(arguments).members
     with ExitStack() as stack:
         path = Path(stack.enter_context(tempfile.TemporaryDirectory())) / "audit.log"
         leaders = [
@@ -70,7 +70,3 @@ def main() -> None:
         print(f"off {off:.1f} us, on {on:.1f} us")
     loss = statistics.median(1 - off / on for off, on in rounds)
     print(f"median loss of CPU-bound throughput: {loss:.1%}")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,7 +1,7 @@
 """Measures the memory and wake-up latency of thousands of Consul blocking queries.
 
-    python -m benchmarks.blocking                          # 5,000 queries, 100 services
-    python -m benchmarks.blocking --queries 1000 --rounds 5
+    python -m benchmarks blocking                          # 5,000 queries, 100 services
+    python -m benchmarks blocking --queries 1000 --rounds 5
 
 One server process and one client process are used. Each query has its own connection and waits for
 the next change to one service. Each round changes one service, which must wake only its queries. In
@@ -148,12 +148,11 @@ async def measure(server: Server, port: int, count: int, services: int, rounds: 
         query.close()
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     parser.add_argument("--queries", type=int, default=5_000)
     parser.add_argument("--services", type=int, default=100)
     parser.add_argument("--rounds", type=int, default=20)
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     _, file_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (file_limit, file_limit))
     if file_limit < options.queries + 100:
@@ -166,7 +165,3 @@ def main() -> None:
             while READY not in server.log():
                 time.sleep(0.05)
             asyncio.run(measure(server, port, options.queries, options.services, options.rounds))
-
-
-if __name__ == "__main__":
-    main()

@@ -10,14 +10,10 @@ from benchmarks.generator.watching import EVENT_BYTES, event_name
 from kvstore.pb import rpc_pb2
 
 __all__ = (
-    "compare_and_put",
-    "delete",
-    "grant",
     "load",
     "load_batch",
     "numbered_put",
     "put",
-    "range_keys",
     "failing_conditional_put",
     "value_of",
     "watch",
@@ -53,37 +49,6 @@ def put(value_bytes: int) -> Method:
     return _method("/etcdserverpb.KV/Put", request.SerializeToString(), (0,), 1)
 
 
-def delete() -> Method:
-    """Deletes one key, which must exist for the request to create a revision."""
-    request = rpc_pb2.DeleteRangeRequest(key=key_of(_PLACEHOLDER))
-    return _method("/etcdserverpb.KV/DeleteRange", request.SerializeToString(), (0,), 1)
-
-
-def compare_and_put(value_bytes: int) -> Method:
-    """Puts a key if it exists. Otherwise reads it, which invalidates the run's revision count."""
-    request = rpc_pb2.TxnRequest(
-        compare=[
-            rpc_pb2.Compare(
-                result=rpc_pb2.Compare.GREATER,
-                target=rpc_pb2.Compare.VERSION,
-                key=key_of(_PLACEHOLDER),
-                version=0,
-            )
-        ],
-        success=[
-            rpc_pb2.RequestOp(
-                request_put=rpc_pb2.PutRequest(
-                    key=key_of(_PLACEHOLDER + 1), value=value_of(value_bytes)
-                )
-            )
-        ],
-        failure=[
-            rpc_pb2.RequestOp(request_range=rpc_pb2.RangeRequest(key=key_of(_PLACEHOLDER + 2)))
-        ],
-    )
-    return _method("/etcdserverpb.KV/Txn", request.SerializeToString(), (0, 0, 0), 1)
-
-
 def failing_conditional_put(value_bytes: int) -> Method:
     """Puts a key only if it is absent. On existing keys, this only grows the log."""
     request = rpc_pb2.TxnRequest(
@@ -106,15 +71,6 @@ def failing_conditional_put(value_bytes: int) -> Method:
     return _method("/etcdserverpb.KV/Txn", request.SerializeToString(), (0, 0), 0)
 
 
-def range_keys(count: int = 1, *, serializable: bool = False) -> Method:
-    """Reads one key, or `count` consecutive keys."""
-    request = rpc_pb2.RangeRequest(key=key_of(_PLACEHOLDER), serializable=serializable)
-    if count > 1:
-        request.range_end = key_of(_PLACEHOLDER + 1)
-    message = request.SerializeToString()
-    return _method("/etcdserverpb.KV/Range", message, (0,) if count == 1 else (0, count), 0)
-
-
 def load_batch(value_bytes: int) -> int:
     """Returns the number of puts in one `load` transaction."""
     return max(1, min(_LOAD_PUTS, _LOAD_BYTES // (value_bytes + 64)))
@@ -135,12 +91,6 @@ def load(value_bytes: int, count: int = 0) -> Method:
     )
     message = request.SerializeToString()
     return _method("/etcdserverpb.KV/Txn", message, tuple(range(count)), 1)
-
-
-def grant(ttl_s: int) -> Method:
-    """Grants a lease with a server-chosen ID."""
-    request = rpc_pb2.LeaseGrantRequest(TTL=ttl_s)
-    return Method("/etcdserverpb.Lease/LeaseGrant", (request.SerializeToString(),), (), 0)
 
 
 def watch() -> Method:

@@ -5,16 +5,16 @@ benchmarks/README.md explains how to build the tool. A full run takes about six 
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import re
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.comparison.processes import InvalidRunError, Program, cpu_s, run_tool
 from benchmarks.comparison.results import Result, Run
-from benchmarks.comparison.session import Session, main, parser_of
+from benchmarks.comparison.session import Session, add_options, run_session
 from benchmarks.generator.caller import CallError
 from benchmarks.security import Security
 from benchmarks.sides import FLAGS, Kind, Leader, Side, StoreError, kinds, version_of
@@ -224,6 +224,6 @@ def run(session: Session) -> None:
             _measure(session, rows, etcd)
 
 
-if __name__ == "__main__":
-    _parser = parser_of("etcd_tool", __doc__, [row.name for row in ROWS], seconds=2)
-    sys.exit(main("etcd_tool", _parser.parse_args(), run))
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
+    add_options(parser, [row.name for row in ROWS], seconds=2)
+    return run_session("etcd_tool", parser.parse_args(arguments), run)

@@ -1,7 +1,7 @@
 """Measures the server cost of 1,000 Eureka clients with default intervals.
 
-    python -m benchmarks.eureka                         # about five minutes
-    python -m benchmarks.eureka --clients 5000 --changes 10
+    python -m benchmarks eureka                         # about five minutes
+    python -m benchmarks eureka --clients 5000 --changes 10
 
 Every 30 seconds, each client sends a heartbeat and fetches the delta. Half of the clients behave
 like Spring's (JSON, two persistent connections), and half like py_eureka_client (XML, one
@@ -192,18 +192,13 @@ async def run(server: Server, port: int, options: argparse.Namespace) -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     parser.add_argument("--clients", type=int, default=1_000)
     parser.add_argument("--changes", type=float, default=1.0, help="a second")
     parser.add_argument("--seconds", type=float, default=60.0, help="duration of each measurement")
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     (port,) = free_ports(1)
     with tempfile.TemporaryDirectory() as directory:
         flags = [f"--listen-eureka=127.0.0.1:{port}"]
         with make_cluster(Path(directory), extra=flags) as cluster:
             asyncio.run(run(cluster.servers[0], port, options))
-
-
-if __name__ == "__main__":
-    main()

@@ -1,6 +1,6 @@
 """Measures the latency that the gateway adds to a request.
 
-    python -m benchmarks.gateway                              # about 90 seconds
+    python -m benchmarks gateway                              # about 90 seconds
 
 Small HTTP/1.1 requests are sent at a fixed rate on one connection: directly to the application,
 through a gateway without API keys, and through one that has a member check the key of each request.
@@ -65,12 +65,11 @@ def compare(callers: dict[str, Caller], count: int, per_second: int) -> float:
     return medians[-1] - medians[0]
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     parser.add_argument("--count", type=int, default=10_000, help="number of requests per path")
     parser.add_argument("--rate", type=int, default=PER_SECOND, help="requests per second")
     parser.add_argument("--members", type=int, default=1, help="cluster size: 1, 3 or 5")
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     with (
         tempfile.TemporaryDirectory() as name,
         make_cluster(Path(name), size=options.members) as cluster,
@@ -100,7 +99,3 @@ def main() -> None:
             f"the gateway adds {more_ms:.2f} ms to the median latency; the target is "
             f"{TARGET_MS:g} ms"
         )
-
-
-if __name__ == "__main__":
-    main()

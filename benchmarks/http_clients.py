@@ -1,6 +1,6 @@
 """Measures the CPU time that service discovery adds to an HTTP request.
 
-    python -m benchmarks.http_clients ENDPOINT
+    python -m benchmarks http-clients ENDPOINT
 
 Each library calls one local server over a kept-alive connection, by address without the integration
 and by service name with it. The rounds alternate, and only the calling thread's CPU time counts.
@@ -88,11 +88,10 @@ async def _measure(client: Client, endpoint: str, port: int) -> None:
         await _compare("aiohttp", _get_aiohttp, without_middleware, with_middleware, port)
 
 
-def main() -> None:
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     """Registers a local server with the given cluster, and prints the results."""
-    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("endpoint", help="Address of a member, as HOST:PORT")
-    endpoint = parser.parse_args().endpoint
+    endpoint = parser.parse_args(arguments).endpoint
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), _Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         port = server.server_address[1]
@@ -102,7 +101,3 @@ def main() -> None:
         ):
             asyncio.run(_measure(client, endpoint, port))
         server.shutdown()
-
-
-if __name__ == "__main__":
-    main()

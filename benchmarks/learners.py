@@ -81,19 +81,14 @@ def measure(count: int, flags: argparse.Namespace) -> None:
     )
 
 
-def main() -> None:
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     """Prints a line for each number of learners."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.learners", description=__doc__)
     parser.add_argument(
         "--learners", default="0,10,30,100", help="comma-separated numbers of learners to measure"
     )
     parser.add_argument("--puts", type=int, default=20_000)
     parser.add_argument("--in-flight", type=int, default=128)
     parser.add_argument("--voters", type=int, default=3)
-    flags = parser.parse_args()
+    flags = parser.parse_args(arguments)
     for count in map(int, flags.learners.split(",")):
         measure(count, flags)
-
-
-if __name__ == "__main__":
-    main()

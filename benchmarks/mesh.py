@@ -1,8 +1,8 @@
 """Measures the latency, CPU and memory overhead of sidecars.
 
-    python -m benchmarks.mesh                                 # about 30 seconds
-    python -m benchmarks.mesh --transparent                   # also with traffic interception
-    python -m benchmarks.mesh --programs 1,5,20               # memory and idle CPU instead
+    python -m benchmarks mesh                                 # about 30 seconds
+    python -m benchmarks mesh --transparent                   # also with traffic interception
+    python -m benchmarks mesh --programs 1,5,20               # memory and idle CPU instead
 
 `order` calls `payment` on the same host, with small sequential HTTP/1.1 requests on one connection
 and mutual TLS between the Envoys. Direct requests are compared with one Envoy per application and
@@ -53,7 +53,7 @@ class Connection(asyncio.Protocol):
         for _ in range(data.count(b"\\r\\n\\r\\n")):
             self.transport.write(b"HTTP/1.1 200 OK\\r\\ncontent-length: 5\\r\\n\\r\\npaid\\n")
 
-async def main():
+async def main(parser: argparse.ArgumentParser, arguments: list[str]):
     values = [os.environ.get(name, "") for name in sys.argv[2:]]
     pathlib.Path(sys.argv[1]).write_text("".join(values))
     loop = asyncio.get_running_loop()
@@ -271,8 +271,7 @@ def measure_memory(directory: Path, endpoints: str, count: int, *, one_envoy: bo
     )
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     parser.add_argument("--count", type=int, default=10_000, help="number of requests per variant")
     parser.add_argument(
         "--transparent", action="store_true", help="also measure transparent traffic interception"
@@ -280,7 +279,7 @@ def main() -> None:
     parser.add_argument(
         "--programs", help="measure memory for these numbers of applications, such as 1,5,20"
     )
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         keys = directory / "secrets.keys"
@@ -310,7 +309,3 @@ def main() -> None:
                     each.send(signal.SIGTERM)
                 for each in agents:
                     each.wait()
-
-
-if __name__ == "__main__":
-    main()

@@ -1,7 +1,7 @@
 """Measures a large store: memory, restart time, throughput, and put latency under heavy requests.
 
-    python -m benchmarks.million --keys 1000000                # kvstore, one node
-    python -m benchmarks.million --keys 1000000 --server etcd  # the same with etcd
+    python -m benchmarks million --keys 1000000                # kvstore, one node
+    python -m benchmarks million --keys 1000000 --server etcd  # the same with etcd
 
 Prints one result per line. With --json FILE, the results are also written to that file.
 """
@@ -281,21 +281,16 @@ def measure(keys: int, argv: tuple[str, ...], nodes: int) -> dict[str, object]:
     return results
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--nodes", type=int, default=1)
     parser.add_argument(
         "--server", default="", help="command of another server to measure, such as etcd"
     )
     parser.add_argument("--json", type=Path)
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     argv = tuple(options.server.split()) or KVSTORE
     results = measure(options.keys, argv, options.nodes)
     if options.json:
         options.json.write_text(json.dumps(results, indent=1) + "\n")
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -177,17 +177,12 @@ async def serve() -> None:
         await keep_busy(opened, registry)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.pictures", description=__doc__)
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     parser.add_argument(
         "--serve", action="store_true", help="serve the web UI instead of taking screenshots"
     )
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     try:
         asyncio.run(serve() if options.serve else make())
     except KeyboardInterrupt:
         pass
-
-
-if __name__ == "__main__":
-    main()

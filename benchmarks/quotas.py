@@ -1,7 +1,7 @@
 """Measures how many API key and quota checks (ext_authz) one member handles.
 
-    python -m benchmarks.quotas                                # compiled build, about 20 seconds
-    python -m benchmarks.quotas --build source --calls 20000
+    python -m benchmarks quotas                                # compiled build, about 20 seconds
+    python -m benchmarks quotas --build source --calls 20000
 
 The requests match those that Envoy sends for a browser, with 64 in flight. `per core` is the number
 of responses per second of the member's CPU time.
@@ -109,14 +109,13 @@ def measure(name: str, server: Server, keys: Sequence[str], calls: int) -> None:
     )
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.quotas", description=__doc__)
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     parser.add_argument("--build", default="compiled", choices=BUILDS)
     parser.add_argument("--calls", type=int, default=100_000)
     parser.add_argument(
         "--clients", type=int, default=1_000, help="number of API clients for `many keys`"
     )
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     choose(options.build)
     (ROOT / "build").mkdir(exist_ok=True)
     with (
@@ -128,7 +127,3 @@ def main() -> None:
         measure("over quota", server, new_keys(server, "none", 1, per_day=1), options.calls)
         many = new_keys(server, "many", options.clients, per_minute=1000)
         measure("many keys", server, many, options.calls)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,6 +1,6 @@
 """Measures put latency during scheduled backups and between them.
 
-    python -m benchmarks.scheduled_backups --megabytes 100
+    python -m benchmarks scheduled-backups --megabytes 100
 
 Three members share this host and back up to a directory. One client writes sequentially.
 """
@@ -31,12 +31,11 @@ def _backup_periods(cluster: Cluster) -> Iterator[tuple[float, float]]:
                 yield end - record["took_s"], end
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     parser.add_argument("--megabytes", type=int, default=100, help="size of the stored values")
     parser.add_argument("--interval", type=int, default=15, help="seconds between backups")
     parser.add_argument("--seconds", type=int, default=60, help="duration of the measurement")
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     # A canceled backup can outlive its member by a moment.
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory:
         flags = (f"--backup-destination={directory}/b", f"--backup-interval={options.interval}s")
@@ -63,7 +62,3 @@ def main() -> None:
         if ms:
             p50, p99 = ms[len(ms) // 2], ms[len(ms) * 99 // 100]
             print(f"{label}: {len(ms)} puts, p50 {p50:.1f}, p99 {p99:.1f}, max {ms[-1]:.0f} ms")
-
-
-if __name__ == "__main__":
-    main()

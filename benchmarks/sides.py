@@ -170,25 +170,14 @@ class Side:
     @classmethod
     @contextlib.contextmanager
     def running(
-        cls,
-        kind: Kind,
-        directory: Path,
-        nodes: int,
-        *,
-        fresh: bool = False,
-        protection: Security | None = None,
+        cls, kind: Kind, directory: Path, nodes: int, *, fresh: bool = False
     ) -> Iterator[Side]:
         """Starts the cluster and suspends it until its first run."""
         home = directory / kind.name
         cluster = make_cluster(home, size=nodes, argv=kind.argv, extra=FLAGS)
-        if protection is not None:
-            protection.prepare(cluster)
-            if protection.authority:
-                kind.separate_http(cluster)
         with cluster:
             side = cls(kind, cluster, fresh)
             try:
-                side.protect(protection)
                 side.settle()
                 side.suspend()
                 yield side
@@ -202,13 +191,7 @@ class Side:
         if self.small is None:
             home = self.cluster.servers[0].directory / "baseline"
             self.small = self.others.enter_context(
-                Side.running(
-                    self.kind,
-                    home,
-                    len(self.cluster.servers),
-                    fresh=self.fresh,
-                    protection=self.protection,
-                )
+                Side.running(self.kind, home, len(self.cluster.servers), fresh=self.fresh)
             )
         return self.small
 

@@ -1,8 +1,8 @@
 """Writes the tables and charts of docs/reference/performance.md and the README from one run.
 
-    python -m benchmarks.summary FILE…
+    python -m benchmarks summary FILE…
 
-The files are results of `benchmarks.requests` and `benchmarks.etcd_tool` for the compiled build.
+The files are results of `requests` and `etcd-tool` for the compiled build.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ from statistics import median
 from typing import NamedTuple
 
 from benchmarks.comparison.results import Document, Result
-from benchmarks.comparison.tables import describe_host, ratio_cell, table, wrapped
-from benchmarks.report import write_blocks
+from benchmarks.comparison.tables import describe_host, ratio_cell, table, wrapped, write_blocks
 from benchmarks.requests.ranking import PEERS, figure
 from tests.support.builds import ROOT
 
@@ -117,7 +116,7 @@ def _table(measurements: Sequence[Measurement]) -> str:
         if name in shown:
             last = row[max(row)]
             ratios = (
-                ratio_cell(row[auth].result, _BUILD, last.peer, spread=True) if auth in row else ""
+                ratio_cell(row[auth].result, _BUILD, last.peer) if auth in row else ""
                 for auth in modes
             )
             lines.append([last.title, figure(last.result, last.peer), *ratios])
@@ -190,12 +189,7 @@ def write(documents: Sequence[Document], root: Path) -> None:
     write_blocks({"summary": table(head, summary, text_columns=3)}, root / "README.md")
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     parser.add_argument("results", type=Path, nargs="+")
-    paths = parser.parse_args().results
+    paths = parser.parse_args(arguments).results
     write([Document.from_json(json.loads(path.read_bytes())) for path in paths], ROOT)
-
-
-if __name__ == "__main__":
-    main()

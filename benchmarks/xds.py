@@ -1,7 +1,7 @@
 """Measures xDS propagation latency and Envoy startup time.
 
-    python -m benchmarks.xds                                  # everything, about two minutes
-    python -m benchmarks.xds --only changes --streams 100 --rounds 500
+    python -m benchmarks xds                                  # everything, about two minutes
+    python -m benchmarks xds --only changes --streams 100 --rounds 500
 
 `changes` connects simulated Envoys to one member, each for an instance that calls five services. It
 drains and restores an instance of a service that all of them call, then changes that service's
@@ -17,8 +17,6 @@ from __future__ import annotations
 import argparse
 import gc
 import json
-import signal
-import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -210,27 +208,16 @@ def filled(options: argparse.Namespace) -> Iterator[Server]:
         yield server
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(
-        prog="python -m benchmarks.xds",
-        description=__doc__,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
     parser.add_argument("--only", choices=("changes", "ready"))
     parser.add_argument("--streams", type=int, default=100)
     parser.add_argument("--rounds", type=int, default=300)
     parser.add_argument("--services", type=int, default=1_000)
     parser.add_argument("--instances", type=int, default=10, help="number of instances per service")
-    options = parser.parse_args()
-    # Exit through SystemExit on SIGTERM, so that the servers are stopped too.
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+    options = parser.parse_args(arguments)
     notes = Report()
     with filled(options) as server:
         for measure in (changes, ready):
             if options.only in (None, measure.__name__):
                 measure(notes, server, options)
     return 1 if notes.missed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import signal
 import sys
 import tempfile
 import time
@@ -21,11 +20,11 @@ from typing import Protocol
 from benchmarks.comparison.processes import InvalidRunError, wait_until_idle
 from benchmarks.comparison.results import Document, Result, Run
 from benchmarks.host import describe_machine
-from benchmarks.sides import Leader, StoreError
+from benchmarks.sides import Leader
 from tests.support.builds import BUILDS, COMPILED, ROOT, choose
 from tests.support.servers import Cluster, make_cluster
 
-__all__ = ("RESULTS", "Servers", "Session", "main", "parser_of", "pids_of")
+__all__ = ("RESULTS", "Servers", "Session", "add_options", "pids_of", "run_session")
 
 RESULTS = ROOT / "benchmarks" / "results"
 _ATTEMPTS = 2
@@ -171,11 +170,8 @@ def _positive(text: str) -> int:
     return int(text)
 
 
-def parser_of(
-    suite: str, description: str, rows: Sequence[str], seconds: int
-) -> argparse.ArgumentParser:
-    """Returns a parser of the options that every comparison has."""
-    parser = argparse.ArgumentParser(prog=f"python -m benchmarks.{suite}", description=description)
+def add_options(parser: argparse.ArgumentParser, rows: Sequence[str], seconds: int) -> None:
+    """Adds the options that every comparison has."""
     add = parser.add_argument
     add("--only", type=_some_of(rows), default=list(rows), metavar="ROW,…", help=", ".join(rows))
     add(
@@ -187,22 +183,13 @@ def parser_of(
     add("--seconds", type=_positive, default=seconds, help=f"length of a run (default: {seconds})")
     add("--alone", action="store_true", help="measure kvstore only, for tuning")
     add("--directory", type=Path, default=ROOT / "build", help="for servers' data (not a tmpfs)")
-    add("--json", type=Path, help=f"result file (default: benchmarks/results/{suite}-<time>.json)")
-    return parser
+    add("--json", type=Path, help="result file (default: a new file in benchmarks/results/)")
 
 
-def main(suite: str, options: argparse.Namespace, run: Callable[[Session], None]) -> int:
-    """Calls `run`. Returns 1 on an error, and 2 if a figure is missing."""
-    # Stop the servers on SIGTERM too.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        session = Session(suite, options)
-        run(session)
-    except (InvalidRunError, StoreError, ValueError) as error:
-        print(f"benchmarks.{suite}: {error}", file=sys.stderr)
-        return 1
-    except KeyboardInterrupt:
-        return 130
+def run_session(suite: str, options: argparse.Namespace, run: Callable[[Session], None]) -> int:
+    """Calls `run`, and returns the exit code, which is 2 if a figure is missing."""
+    session = Session(suite, options)
+    run(session)
     if session.document.results:
         print(f"written to {session.path}")
     return 0 if session.complete else 2

@@ -3,30 +3,27 @@
 from __future__ import annotations
 
 import functools
-import json
-import uuid
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks.comparison.processes import InvalidRunError, cpu_s
+from benchmarks.comparison.processes import cpu_s
 from benchmarks.comparison.results import Run
 from benchmarks.discovery.background import checked
-from benchmarks.discovery.catalog import INSTANCES, call, name_of
+from benchmarks.discovery.catalog import name_of
 from benchmarks.discovery.contenders import Contender
 from benchmarks.discovery.tools import Summary, dnsperf, wrk
 
-__all__ = ("dns_lookups", "health_lookups", "registrations")
+__all__ = ("dns_lookups", "health_lookups")
 
 _READERS = 32
-_WRITERS = 20
 
 
-def _measured(contender: Contender, tool: Callable[[], Summary]) -> tuple[Run, int]:
-    """Runs the tool, and returns the figures and the number of completed requests."""
+def _measured(contender: Contender, tool: Callable[[], Summary]) -> Run:
+    """Runs the tool, and returns its figures."""
     before = cpu_s(contender.pids)
     done = tool()
     cpu_us = 1e6 * (cpu_s(contender.pids) - before) / done.count
-    return Run(done.rate, cpu_us, done.p99_ms, done.response_bytes), done.count
+    return Run(done.rate, cpu_us, done.p99_ms, done.response_bytes)
 
 
 def health_lookups(contender: Contender, scratch: Path, seconds: int, *, churn: bool) -> Run:
@@ -40,7 +37,7 @@ def health_lookups(contender: Contender, scratch: Path, seconds: int, *, churn: 
     while load(warm_up_s).count < services and warm_up_s < 8:
         warm_up_s *= 2
     with checked(contender, [contender.over_http], churn=churn):
-        return _measured(contender, lambda: load(seconds))[0]
+        return _measured(contender, lambda: load(seconds))
 
 
 def dns_lookups(contender: Contender, scratch: Path, seconds: int, *, churn: bool) -> Run:
@@ -52,30 +49,4 @@ def dns_lookups(contender: Contender, scratch: Path, seconds: int, *, churn: boo
     load(None)
     lookups = [functools.partial(contender.over_dns, record_type=each) for each in ("A", "SRV")]
     with checked(contender, lookups, churn=churn):
-        return _measured(contender, lambda: load(seconds))[0]
-
-
-def registrations(contender: Contender, scratch: Path, seconds: int) -> Run:
-    """Registers new instances, each with a check, on the existing nodes. Then counts them."""
-    prefix = f"new-{uuid.uuid4().hex[:6]}"
-    names = [f"{prefix}-{number}" for number in range(contender.catalog.services)]
-    bodies = scratch / "bodies"
-    with bodies.open("w") as file:
-        for number, name in enumerate(names):
-            body = contender.catalog.registration(*divmod(number, INSTANCES))
-            body["Service"].update(ID=f"{prefix}-@", Service=name)
-            body["Check"].update(CheckID=f"service:{prefix}-@", ServiceID=f"{prefix}-@")
-            print(json.dumps(body), file=file)
-    port = contender.leader_port
-    run, count = _measured(
-        contender, lambda: wrk(port, "registrations.lua", [bodies], _WRITERS, seconds)
-    )
-    stored = sum(
-        bool(entry["Checks"])
-        for name in names
-        for entry in call(port, "GET", f"/v1/health/service/{name}?passing&consistent")[0]
-    )
-    # Requests that were in flight when wrk stopped may have been stored as well.
-    if not count <= stored <= count + _WRITERS:
-        raise InvalidRunError(f"{count} registrations succeeded, but {stored} are stored")
-    return run
+        return _measured(contender, lambda: load(seconds))

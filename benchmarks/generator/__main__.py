@@ -5,12 +5,11 @@ from __future__ import annotations
 import gc
 import sys
 
-from benchmarks.generator import backups, keepalive, leases, steady, unary, watching
+from benchmarks.generator import backups, leases, steady, unary, watching
 from benchmarks.generator.jobs import Job
 
 LOOPS = {
     "unary": unary.run,
-    "keepalive": keepalive.run,
     "watch": watching.run,
     "leases": leases.run,
     "steady": steady.run,

@@ -11,7 +11,6 @@ from benchmarks.generator.caller import Caller, CallError
 from benchmarks.generator.clocks import CpuWatch
 from benchmarks.generator.connection import Connection, ConnectionLostError
 from benchmarks.generator.jobs import Job, Outcome, outcome
-from benchmarks.generator.keepalive import PATH
 from benchmarks.generator.messages import Messages, fields, varint
 from benchmarks.generator.requests import Request, framed, request
 from benchmarks.generator.unary import Loop
@@ -50,7 +49,7 @@ class LeaseRenewer:
         connection = self.connection
         stream = self._streams.get(owner)
         if stream is None:
-            opened = connection.open_stream(request(PATH, body, last=False))
+            opened = connection.open_stream(request(SERVICE + "LeaseKeepAlive", body, last=False))
             self._streams[owner] = opened
         else:
             connection.queue_frames(frames.data_head(len(body), stream) + body, len(body))

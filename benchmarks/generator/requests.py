@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache
 from itertools import cycle
 from typing import Any
@@ -48,8 +48,6 @@ class Method:
     offsets: tuple[int, ...]
     writes: int
     """The number of revisions that one call creates."""
-    share: int = 1
-    """The method's weight relative to the other methods of the job."""
 
     @classmethod
     def from_json(cls, value: dict[str, Any]) -> Method:
@@ -58,7 +56,6 @@ class Method:
             tuple(bytes.fromhex(part) for part in value["parts"]),
             tuple(value["offsets"]),
             value["writes"],
-            value["share"],
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -67,12 +64,7 @@ class Method:
             "parts": [part.hex() for part in self.parts],
             "offsets": list(self.offsets),
             "writes": self.writes,
-            "share": self.share,
         }
-
-    def weighted(self, share: int) -> Method:
-        """Returns a copy with the weight `share`."""
-        return replace(self, share=share)
 
     def message(self, number: int) -> bytes:
         """Returns the request for a key number, without the gRPC length prefix."""
@@ -142,18 +134,12 @@ def request(
 
 
 def draw(methods: list[Method], space: Space, token: str = "") -> Iterator[Request]:
-    """Returns requests for the key space, choosing methods by weight. Infinite if keys are
-    random."""
+    """Returns requests for the key space, each of a random method. Infinite if keys are random."""
     rng = random.Random(space.seed + 1)
-    weighted_methods = [method for method in methods for _ in range(method.share)]
     numbers = space.numbers()
 
     def one(number: int) -> Request:
-        method = (
-            weighted_methods[0]
-            if len(weighted_methods) == 1
-            else weighted_methods[int(rng.random() * len(weighted_methods))]
-        )
+        method = rng.choice(methods)
         return request(method.path, framed(method.message(number)), method.writes, token=token)
 
     largest = max(len(method.message(0)) for method in methods)

@@ -6,9 +6,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.comparison.results import Document, Result
-from benchmarks.comparison.tables import describe_host, table, wrapped
-from tests.support.builds import BUILDS
+from benchmarks.comparison.results import Result
 
 PEERS = {"consul": "Consul", "etcd": "etcd", "zookeeper": "ZooKeeper"}
 _MISSING = "–"
@@ -76,32 +74,14 @@ def _has(result: Result, build: str) -> bool:
     return failed or result.median(build) is not None
 
 
-def lines(documents: Sequence[Document], build: str) -> list[list[str]]:
-    """Returns the head, the rows with a peer, and the others. A later result wins."""
+def lines(measured: Sequence[Result], build: str) -> list[list[str]]:
+    """Returns the head, the rows with a peer, and the others."""
     rows: dict[str, dict[_Column, Result]] = {}
-    for document in documents:
-        for result in document.results:
-            if _has(result, build):
-                rows.setdefault(result.name, {})[_Column.of(result)] = result
+    for result in measured:
+        if _has(result, build):
+            rows.setdefault(result.name, {})[_Column.of(result)] = result
     columns = sorted({column for results in rows.values() for column in results})
     titles = [f"{size:,}{', auth' if auth else ''}" for size, auth in columns]
     ranked = sorted(_line(name, results, columns, build) for name, results in rows.items())
     head = ["Row", "Compared with", "Worst", *titles, "Longest wait"]
     return [head, *(cells for _, cells in ranked)]
-
-
-def markdown(documents: Sequence[Document]) -> str:
-    """Returns the table of the compiled build, or of pure Python if only that was measured."""
-    build = next((each for each in BUILDS if lines(documents, each)[1:]), "source")
-    head, *rows = lines(documents, build)
-    used = [each for each in documents if lines([each], build)[1:]]
-    runs = dict.fromkeys(
-        f"`python -m benchmarks.{each.suite} --build {build} --pairs {each.pairs} --seconds "
-        f"{each.seconds}` on {describe_host(each.machine)}"
-        for each in used
-    )
-    versions = {f"{PEERS.get(n, n)} {v}" for each in used for n, v in each.versions.items()}
-    caption = "; ".join((*runs, *sorted(versions, key=str.lower))) + "."
-    if invalid := sum(len(result.invalid) for each in used for result in each.results):
-        caption += f" Invalid runs that were discarded: {invalid}."
-    return "\n".join((table(head, rows, text_columns=2), wrapped(caption)))

@@ -11,12 +11,19 @@ from pathlib import Path
 from benchmarks.comparison.processes import eventually
 from benchmarks.comparison.results import Run
 from benchmarks.comparison.session import Session
+from benchmarks.requests import zookeeper_workloads as workloads
 from benchmarks.requests.loads import after_change, counted
 from benchmarks.requests.targets import FLAGS, Members, Row, Target, measure
+from benchmarks.requests.zookeeper_workloads import (
+    CONNECTIONS,
+    HOT_NODES,
+    VALUE,
+    Load,
+    path_of,
+    pipeline,
+)
 from benchmarks.security import CREDENTIALS
 from benchmarks.sides import Leader
-from benchmarks.zookeeper import workloads
-from benchmarks.zookeeper.workloads import CONNECTIONS, HOT_NODES, VALUE, Load, path_of, pipeline
 from tests.support.ports import free_ports
 from tests.support.servers import Cluster
 from tests.support.zookeeper import frames as zk

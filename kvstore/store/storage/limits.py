@@ -30,7 +30,8 @@ THROTTLED_READ_BYTES: Final = 128 * 1024
 THROTTLED_WRITE_BYTES: Final = 256 * 1024
 THROTTLED_FREE_BYTES: Final = 2 * 1024**2
 """The chunk sizes for throttled reads, writes and truncation. A WAL sync waits for at most one
-chunk. The sizes were tuned by the p99 sync latency during bulk I/O (benchmarks/README.md).
+chunk. The sizes were tuned by the p99 sync latency during bulk I/O (the `snapshot-p99`
+and `snapshot-own-p99` loads of `python -m benchmarks scenarios`).
 """
 
 SNAPSHOT_CHUNK_BYTES: Final = 2 * THROTTLED_READ_BYTES - 8 * 1024

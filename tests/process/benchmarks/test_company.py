@@ -23,7 +23,7 @@ def test_company_benchmark_with_three_services(tmp_path: Path) -> None:
     arguments = ["--scale=0.003", "--rounds=2", f"--directory={tmp_path}", f"--json={results_file}"]
     arguments += ["--only", "drains", "policies", "deployment", "death"]
     run = subprocess.run(
-        [sys.executable, "-m", "benchmarks.company", *arguments],
+        [sys.executable, "-m", "benchmarks", "company", *arguments],
         cwd=ROOT,
         env=environment(),
         capture_output=True,

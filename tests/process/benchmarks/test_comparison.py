@@ -6,25 +6,21 @@ import json
 import subprocess
 import sys
 from pathlib import Path
-from types import ModuleType
 
 import pytest
 
-from benchmarks import etcd_tool
 from benchmarks.comparison.results import Document
-from benchmarks.discovery import __main__ as discovery
-from benchmarks.requests import __main__ as requests
+from benchmarks.requests.main import APIS
 from tests.support.builds import ROOT
 from tests.support.tools import require
 
 pytestmark = [pytest.mark.slow, pytest.mark.process, pytest.mark.timeout(600)]
 
 
-def measured(suite: ModuleType, directory: Path, *options: str) -> dict[str, set[str]]:
+def measured(tool: str, directory: Path, *options: str) -> dict[str, set[str]]:
     """Returns the contenders that have a valid run, by row."""
     path = directory / "results.json"
-    module = suite.__name__.removesuffix(".__main__")
-    command = [sys.executable, "-m", module, "--build=source", "--pairs=1"]
+    command = [sys.executable, "-m", "benchmarks", tool, "--build=source", "--pairs=1"]
     command += ["--seconds=1", f"--directory={directory}", f"--json={path}", *options]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -38,10 +34,13 @@ def test_discovery(tmp_path: Path) -> None:
         require(program)
     pair = {"source", "consul"}
     http, dns = {*pair, "consul-cached"}, {*pair, "consul-cached", "coredns"}
-    assert measured(discovery, tmp_path, "--churn-services=200") == {
-        "health": http, "dns": dns, "wake": pair, "register": pair,
-        "health-churn": http, "dns-churn": dns,
-    }  # fmt: skip
+    assert measured("discovery", tmp_path, "--churn-services=200") == {
+        "health": http,
+        "dns": dns,
+        "wake": pair,
+        "health-churn": http,
+        "dns-churn": dns,
+    }
 
 
 @pytest.mark.parametrize(
@@ -57,15 +56,13 @@ def test_discovery(tmp_path: Path) -> None:
 def test_requests(api: str, programs: list[str], tmp_path: Path) -> None:
     for program in programs:
         require(program)
-    rows = measured(requests, tmp_path, f"--api={api}", "--sizes=1000", "--auth=on", "--warmup=0")
-    assert rows == dict.fromkeys(
-        requests.APIS[api], {"source"} | {api} & {"consul", "etcd", "zookeeper"}
-    )
+    rows = measured("requests", tmp_path, f"--api={api}", "--sizes=1000", "--auth=on", "--warmup=0")
+    assert rows == dict.fromkeys(APIS[api], {"source"} | {api} & {"consul", "etcd", "zookeeper"})
 
 
 def test_etcd_tool(tmp_path: Path) -> None:
     for program in ("benchmark", "etcd"):
         require(program)
     rows = ("put-1", "range", "keepalive", "secure-txn", "secure-keepalive")
-    contenders = measured(etcd_tool, tmp_path, f"--only={','.join(rows)}")
+    contenders = measured("etcd-tool", tmp_path, f"--only={','.join(rows)}")
     assert contenders == {row: {"source", "etcd"} for row in rows}

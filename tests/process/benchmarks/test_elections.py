@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import os
 import signal
 from collections.abc import Callable, Iterator, Mapping
@@ -15,7 +16,7 @@ import pytest
 from benchmarks import sides
 from benchmarks.comparison.processes import InvalidRunError
 from benchmarks.comparison.results import Result, Run
-from benchmarks.comparison.session import Servers, Session, parser_of, pids_of
+from benchmarks.comparison.session import Servers, Session, add_options, pids_of
 from benchmarks.discovery import contenders
 from benchmarks.discovery.catalog import call
 from benchmarks.discovery.wake_up import wake_up
@@ -59,9 +60,9 @@ class Running:
 
 def session_in(directory: Path, *, follower: bool) -> Session:
     arguments = ["--build=source", "--pairs=1", f"--directory={directory}"]
-    options = parser_of("test", "", ["row"], 1).parse_args(
-        [*arguments, f"--json={directory / 'results.json'}"]
-    )
+    parser = argparse.ArgumentParser()
+    add_options(parser, ["row"], 1)
+    options = parser.parse_args([*arguments, f"--json={directory / 'results.json'}"])
     options.follower, options.warmup = follower, 0
     return Session("test", options)
 

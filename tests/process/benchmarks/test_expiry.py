@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.expiry.__main__ import run
+from benchmarks.expiry.main import run
 from benchmarks.expiry.measurement import Result
 from benchmarks.expiry.report import ROWS, Runs, expiry_table
 from benchmarks.sides import Kind

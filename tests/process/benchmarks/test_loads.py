@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.loads import Timing, run_load
+from benchmarks import calls
 from benchmarks.operations.growth import growth
 from benchmarks.operations.maintenance import backup, compaction, page
 from benchmarks.operations.sizes import Sizes
-from benchmarks.rows import LOADS, Row
-from benchmarks.security import Security
+from benchmarks.scenarios.loads import Timing, run_load
+from benchmarks.scenarios.rows import LOADS, Row
+from benchmarks.scenarios.specials import run_special
 from benchmarks.sides import Kind, Side, StoreError
-from benchmarks.specials import run_special
 from tests.support.servers import KVSTORE
 
 pytestmark = [pytest.mark.process, pytest.mark.nightly, pytest.mark.timeout(120)]
@@ -22,29 +22,12 @@ TIMING = Timing(seconds=0.3, warmup_s=0.1)
 
 
 def test_every_load_on_one_member(tmp_path: Path) -> None:
-    loads = [load for load in LOADS if load != "range-follower"]
     with Side.running(Kind("one", KVSTORE), tmp_path, 1) as side:
-        for load in loads:
+        for load in LOADS:
             with side.active():
-                run = run_load(side, Row(load, nodes=1, inflight=16), TIMING, seed=1)
+                run = run_load(side, Row(load, nodes=1), TIMING, seed=1)
             assert run.void == [], load
             assert run.value > 0, load
-
-
-def test_follower_reads_and_large_values(tmp_path: Path) -> None:
-    rows = [Row("range-follower", inflight=16), Row("put", inflight=16, value_bytes=16 * 1024)]
-    with Side.running(Kind("three", KVSTORE), tmp_path, 3) as side:
-        for row in rows:
-            with side.active():
-                assert run_load(side, row, TIMING, seed=1).void == [], row.name
-
-
-def test_loads_with_tls_and_authentication(tmp_path: Path) -> None:
-    protection = Security(tmp_path / "authority", tls=True, users=True)
-    with Side.running(Kind("safe", KVSTORE), tmp_path, 1, protection=protection) as side:
-        for row in (Row("put", 1, 16, 16 * 1024), Row("range-1000", 1, 4)):
-            with side.active():
-                assert run_load(side, row, TIMING, seed=1).void == [], row.name
 
 
 def test_special_loads(tmp_path: Path) -> None:
@@ -81,18 +64,17 @@ def test_growth_benchmark_at_two_sizes(tmp_path: Path) -> None:
         assert side.count() == 3000
 
 
-def test_unexpected_revision_count_voids_the_run(tmp_path: Path) -> None:
-    """The benchmark detects unexpected writes from the change in the revision."""
+def test_unexpected_revision_count_voids_the_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The benchmark detects missing writes from the change in the revision."""
+    row = Row("put", nodes=1, inflight=1, keys=100)
     with Side.running(Kind("one", KVSTORE), tmp_path, 1) as side, side.active():
-        run = run_load(side, Row("txn", nodes=1, inflight=1, keys=100), TIMING, seed=1)
-        assert run.void == []
-        before = side.revision()
-        side.loaded = (0, 0)
-        side.fill(100, 100)
-        assert side.revision() == before + 1
-        # The compared keys do not exist, so each transaction reads and creates no revision.
-        side.loaded = (1000, 100)
-        empty = run_load(side, Row("txn", nodes=1, inflight=1, keys=1000), TIMING, seed=1)
+        assert run_load(side, row, TIMING, seed=1).void == []
+        # The keys exist, so each of these transactions succeeds without creating a revision.
+        no_write = replace(calls.failing_conditional_put(100), writes=1)
+        monkeypatch.setattr(calls, "put", lambda _: no_write)
+        empty = run_load(side, row, TIMING, seed=1)
     assert any("the revision advanced by" in why for why in empty.void)
 
 

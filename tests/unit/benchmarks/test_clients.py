@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from benchmarks.clients.__main__ import MATCHES, PURE, Comparison, line, reasons_void, variables
 from benchmarks.clients.adapters import ADAPTERS, Adapter, AsyncAdapter
+from benchmarks.clients.main import MATCHES, PURE, Comparison, line, reasons_void, variables
 from benchmarks.clients.worker import (
     EVENTS_EACH,
     EventChecker,

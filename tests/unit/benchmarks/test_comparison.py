@@ -1,23 +1,20 @@
-"""Tests for the parsers of third-party tools' output, the validation of runs, and the report."""
+"""Tests for the parsers of third-party tools' output, the validation of runs, and the tables."""
 
 from __future__ import annotations
 
-import re
-import shutil
 from pathlib import Path
 
 import pytest
 
-from benchmarks import etcd_tool, report
+from benchmarks import etcd_tool
 from benchmarks.comparison.processes import InvalidRunError, Program
-from benchmarks.comparison.results import Document, Result, Run
-from benchmarks.comparison.tables import headline, peer_tables
+from benchmarks.comparison.results import Result, Run
+from benchmarks.comparison.tables import ratio_cell, write_blocks
 from benchmarks.discovery import background
 from benchmarks.discovery.catalog import Catalog
 from benchmarks.discovery.contenders import Contender
 from benchmarks.discovery.tools import Summary, parse_dnsperf, parse_wrk
 from benchmarks.discovery.wake_up import is_complete
-from tests.support.builds import ROOT
 
 WRK = """\
 Running 1s test @ http://127.0.0.1:10044
@@ -140,51 +137,23 @@ def rounds(*values: dict[str, float]) -> list[dict[str, Run]]:
     return [{name: Run(value, 50, 2.5) for name, value in each.items()} for each in values]
 
 
-def discovery(*results: Result) -> Document:
-    machine = {
-        "date": "2026-01-01T00:00:00", "commit": "abc", "cores": 2, "cpu": "some", "memory_gb": 4,
-        "kernel": "6.1.0", "python": "3.11", "fdatasync_ms": 0.2,
-    }  # fmt: skip
-    versions = {"consul": "1.7.3", "wrk": "4.1.0"}
-    return Document("discovery", machine, versions, 3, 2, list(results))
+def test_ratio_counts_complete_pairs_only() -> None:
+    pairs = rounds(
+        {"compiled": 400, "consul": 100}, {"compiled": 600, "consul": 100}, {"compiled": 9000}
+    )
+    result = Result("health", "Lookups", "wrk", rounds=pairs)
+    assert ratio_cell(result, "compiled", "consul") == "5.00x (4.00 to 6.00)"
+    assert ratio_cell(result, "source", "consul") == "–"
 
 
-HEALTH = Result(
-    "health", "Lookups", "wrk",
-    rounds=rounds(
-        {"compiled": 400, "source": 200, "consul": 100, "consul-cached": 200},
-        {"compiled": 600, "source": 300, "consul": 100, "consul-cached": 200},
-        {"compiled": 9000, "source": 9000},
-    ),
-    invalid=["consul: wrk reported errors"],
-)  # fmt: skip
-WAKE = Result("wake", "Waking", "", "ms", rounds({"compiled": 50, "consul": 150}))
+def test_shorter_time_is_a_higher_ratio() -> None:
+    result = Result("wake", "Waking", "", "ms", rounds({"compiled": 50, "consul": 150}))
+    assert ratio_cell(result, "compiled", "consul") == "3.00x"
 
 
-def test_peer_table_has_ratios_of_complete_pairs_only() -> None:
-    (text,) = peer_tables([discovery(HEALTH, WAKE)]).values()
-    assert "| Lookups | `wrk` | 100/s | 5.00x (4.00 to 6.00) | 2.50x (2.00 to 3.00) |" in text
-    assert "agent cache | `wrk` | 200/s | 2.50x (2.00 to 3.00) |" in text
-    assert "| Waking | Our own | 150 ms | 3.00x | – | 2.5; 2.5; – | 50; 50; – |" in text
-    assert re.search(r"commit abc; 2 cores.*Consul\s1\.7\.3,\swrk\s4\.1\.0", text, re.DOTALL)
-    assert "discarded: 1" in text
-
-
-def test_headline_uses_the_faster_mode_and_the_latest_row() -> None:
-    again = Result("wake", "Waking", "", "ms", rounds({"compiled": 100, "consul": 150}))
-    text = headline([discovery(HEALTH, WAKE), discovery(again)])
-    assert "| Consul 1.7.3 | Lookups | `wrk` | 2.50x | 1.25x |" in text
-    assert re.findall(r"Waking \| Our own \| (\S+)", text) == ["1.50x"]
-
-
-def test_report_rewrites_only_the_measured_tables_of_the_real_pages(tmp_path: Path) -> None:
-    page = readme = Path(shutil.copy(ROOT / "benchmarks/README.md", tmp_path))
-    rest = page.read_text().partition("<!-- consul: end -->")[2]
-    discovery(HEALTH).write(file := tmp_path / "results.json")
-    report.main([str(file), "--docs", str(page), "--readme", str(readme)])
-    assert "| Lookups | `wrk` | 100/s |" in page.read_text()
-    assert page.read_text().endswith(rest)
-    assert "| Consul 1.7.3 | Lookups |" in readme.read_text()
-    report.write_blocks(dict.fromkeys(("coredns", "etcd", "results"), "new"), page)
-    with pytest.raises(SystemExit, match="is not a benchmark's result file"):
-        report.main([str(readme)])
+def test_page_with_a_missing_marker_is_not_modified(tmp_path: Path) -> None:
+    page = tmp_path / "page.md"
+    page.write_text(text := "<!-- one: begin --><!-- one: end --><!-- two: begin -->mine")
+    with pytest.raises(SystemExit, match="two: end --> are missing"):
+        write_blocks({"one": "new", "two": "new"}, page)
+    assert page.read_text() == text

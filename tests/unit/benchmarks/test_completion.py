@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import math
-import signal
 
 import grpc
 import pytest
@@ -58,8 +58,7 @@ def test_other_errors_of_a_put_stop_the_benchmark():
         asyncio.run(deletion_with_failing_puts("etcdserver: no leader"))
 
 
-def test_late_completions_of_a_measurement_find_their_loop_open(tmp_path, monkeypatch):
-    monkeypatch.setattr(signal, "signal", lambda *_: None)
+def test_late_completions_of_a_measurement_find_their_loop_open(tmp_path):
     loops = []
 
     async def first(report, scratch):
@@ -71,5 +70,7 @@ def test_late_completions_of_a_measurement_find_their_loop_open(tmp_path, monkey
         await completed.wait()
 
     measurements = {"first": first, "second": second}
-    options = command.parser("test", None, measurements).parse_args([f"--directory={tmp_path}"])
+    parser = argparse.ArgumentParser()
+    command.add_options(parser, measurements)
+    options = parser.parse_args([f"--directory={tmp_path}"])
     assert command.run_measurements(options, measurements) == 0

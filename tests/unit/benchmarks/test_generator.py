@@ -17,9 +17,9 @@ from benchmarks.generator.connection import Connection
 from benchmarks.generator.jobs import Job
 from benchmarks.generator.leases import LeaseRenewer
 from benchmarks.generator.requests import Method, Space, draw
-from benchmarks.generator.responder import Responder
 from benchmarks.generator.steady import FixedRateLoad
 from kvstore.pb import rpc_pb2
+from tests.unit.benchmarks.responder import Responder
 
 MESSAGE = bytes(40)
 
@@ -72,7 +72,7 @@ def test_flow_control_windows_are_respected_and_replenished() -> None:
 
 def test_run_stops_when_key_space_is_exhausted() -> None:
     with responding() as responder:
-        done = unary.run(job(responder.port, calls.delete(), keys=100, step=1, seconds=30.0))
+        done = unary.run(job(responder.port, calls.put(100), keys=100, step=1, seconds=30.0))
     assert done.calls == responder.calls == 100
     assert done.seconds < 20
 

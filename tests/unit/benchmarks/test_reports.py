@@ -1,15 +1,23 @@
-"""Tests for benchmark rows, targets and tables."""
+"""Tests for the rows, targets and output of the `scenarios` benchmark."""
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 
 import pytest
 
-from benchmarks import report
-from benchmarks.rows import LOADS, SPECIALS, Row, Selection, Target, select, table, target_of
-from benchmarks.running import Result
+from benchmarks.scenarios import report
+from benchmarks.scenarios.rows import (
+    LOADS,
+    SPECIALS,
+    Row,
+    Selection,
+    Target,
+    default_rows,
+    select,
+    target_of,
+)
+from benchmarks.scenarios.running import Result
 from benchmarks.sides import kinds, version_of
 
 
@@ -25,36 +33,17 @@ def result(row: Row, ours: float, theirs: float) -> Result:
     return Result(row, pairs)
 
 
-def document(results: list[Result], build: str = "source") -> dict[str, object]:
-    return {
-        "machine": {
-            "date": "2026-01-01T00:00:00", "commit": "abc", "cores": 2, "cpu": "some",
-            "memory_gb": 4, "kernel": "6.1", "fdatasync_ms": 0.2, "load_before": 0.1,
-            "versions": {"etcd": "etcd Version: 3.4"}, "python": "3.11", "packages": {"lmdb": "1"},
-            "build": build,
-        },
-        "plan": {
-            "command": "make bench", "pairs": 3, "seconds": 3.0,
-            "warmup_s": 1.0,
-        },
-        "ceilings": {"128": 90_000.0},
-        "results": [each.to_json() for each in results],
-    }  # fmt: skip
-
-
 def test_standard_rows_cover_every_load_and_target() -> None:
     rows = select(Selection())
     assert {row.load for row in rows} == {*LOADS, *SPECIALS}
     assert len(rows) == len(set(rows))
-    assert sum(target_of(row) is not None for row in rows) >= 14
+    assert sum(target_of(row) is not None for row in rows) == 8
     assert len({row.name for row in rows}) == len(rows)
 
 
-def test_docs_table_is_one_scenario_with_targets() -> None:
-    rows = table()
+def test_default_rows_are_one_scenario_with_targets() -> None:
+    rows = default_rows()
     assert {row.scenario for row in rows} == {(3, 100, 1000)}
-    assert [row.inflight for row in rows if row.load == "put"] == [1, 128, 1024]
-    assert {"range", "serializable", "txn", "keepalive"} <= {row.load for row in rows}
     for row in rows:
         compiled, plain = target_of(row), target_of(row, "source")
         assert compiled and plain
@@ -79,17 +68,16 @@ def test_newest_etcd_is_selected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     assert version_of(kinds()[1].version()) == (3, 4, 23)
 
 
-def test_rows_are_grouped_by_scenario_with_deletes_last() -> None:
-    rows = select(Selection(only=("delete", "put"), nodes=(1, 3), inflight=(1, 8)))
-    assert len(rows) == 8
-    assert [row.load for row in rows[:4]] == ["put", "put", "delete", "delete"]
-    assert [row.nodes for row in rows] == [1] * 4 + [3] * 4
+def test_rows_are_grouped_by_scenario() -> None:
+    rows = select(Selection(only=("watch-keys", "watch-fanout"), nodes=(3, 1)))
+    assert [row.load for row in rows] == ["watch-fanout", "watch-keys"] * 2
+    assert [row.nodes for row in rows] == [1, 1, 3, 3]
 
 
-def test_unknown_load_is_rejected_and_single_node_skips_follower_rows() -> None:
+def test_unknown_load_is_rejected_and_single_node_skips_failover() -> None:
     with pytest.raises(ValueError, match="unknown load: fly"):
         select(Selection(only=("fly",)))
-    assert select(Selection(only=("range-follower",), nodes=(1,), inflight=(1,))) == []
+    assert select(Selection(only=("failover",), nodes=(1,), inflight=(1,))) == []
 
 
 def test_every_self_comparison_target_is_a_standard_row() -> None:
@@ -106,13 +94,15 @@ def test_verdicts() -> None:
 
 
 def test_line_shows_values_ratio_and_verdict() -> None:
-    text = report.line(result(Row("put"), 1100, 1000))
-    assert "put, 3 nodes, 128 in flight" in text
+    text = report.line(result(Row("watch-fanout"), 1100, 1000))
+    assert "watch-fanout, 3 nodes" in text
     assert "2,200 /s" in text
     assert "1.10 (1.10 to 1.10)" in text
     assert "0.2 / 0.2" in text
     assert text.endswith("missed (≥ 1.2, 2.0)")
-    assert report.line(result(Row("put"), 1100, 1000), "source").endswith("must (≥ 1.0, 1.2)")
+    assert report.line(result(Row("watch-fanout"), 1100, 1000), "source").endswith(
+        "must (≥ 1.0, 1.2)"
+    )
 
 
 def test_self_comparison_is_evaluated_without_etcd() -> None:
@@ -143,40 +133,6 @@ def test_one_lost_lease_misses_the_target(lost: int, verdict: str) -> None:
     assert text.endswith(f"{verdict} (≤ 0, 0) for kvstore alone")
 
 
-def test_table_accepts_rows_without_a_ratio() -> None:
-    alone = Row("snapshot-own-p99", 1, value_bytes=1024, keys=1_000_000)
-    text = report.markdown([document([Result(alone, [{"kvstore": {"value": 2.0}}])])])
-    assert "| snapshot-own-p99, 1 node, 1,024 B, 1,000,000 keys |  |  | 2 × |" in text
-
-
 def test_invalid_row_shows_the_reason() -> None:
-    text = report.line(Result(Row("put"), [], ["etcd: 3 × grpc-status 14"]))
+    text = report.line(Result(Row("watch-fanout"), [], ["etcd: 3 × grpc-status 14"]))
     assert "void: etcd: 3 × grpc-status 14" in text
-
-
-def test_builds_share_one_table_between_the_markers(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
-    page.write_text("before\n<!-- results: begin -->\nstale\n<!-- results: end -->\nafter\n")
-    for build, ours in (("compiled", 300), ("source", 150)):
-        fields = document([result(Row("put"), ours, 100)], build)
-        (tmp_path / build).write_text(json.dumps(fields))
-    report.main([str(tmp_path / "compiled"), str(tmp_path / "source"), "--docs", str(page)])
-    text = page.read_text()
-    assert text.startswith("before\n")
-    assert text.endswith("after\n")
-    assert "stale" not in text
-    assert "128 in flight | 200 /s | 3.00 (3.00 to 3.00) | 1.50 (1.50 to 1.50) |" in text
-    assert text.count("`make bench` on 2026-01-01, commit abc") == 1
-
-
-def test_page_with_a_missing_marker_is_not_modified(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
-    page.write_text(text := "<!-- one: begin --><!-- one: end --><!-- two: begin -->mine")
-    with pytest.raises(SystemExit, match="two: end --> are missing"):
-        report.write_blocks({"one": "new", "two": "new"}, page)
-    assert page.read_text() == text
-
-
-def test_result_round_trips_through_json() -> None:
-    one = result(Row("put"), 2, 1)
-    assert Result.from_json(one.to_json()) == one

@@ -7,7 +7,6 @@ import itertools
 import pytest
 
 from benchmarks import calls
-from benchmarks.generator import requests
 from benchmarks.generator.messages import Messages, fields, varint
 from benchmarks.generator.requests import Method, Space, draw, framed, key_of, request
 from benchmarks.generator.watching import event_name
@@ -20,19 +19,6 @@ from kvstore.pb import rpc_pb2
 def test_templates_match_protobuf_serialization() -> None:
     put = rpc_pb2.PutRequest(key=key_of(7), value=calls.value_of(100))
     assert calls.put(100).message(7) == put.SerializeToString()
-    many = rpc_pb2.RangeRequest(key=key_of(5), range_end=key_of(1005))
-    assert calls.range_keys(1000).message(5) == many.SerializeToString()
-    gone = rpc_pb2.DeleteRangeRequest(key=key_of(1))
-    assert calls.delete().message(1) == gone.SerializeToString()
-    lease = rpc_pb2.LeaseGrantRequest.FromString(calls.grant(60).message(3))
-    assert (lease.TTL, lease.ID) == (60, 0)
-
-
-def test_compare_and_put_uses_the_same_key_throughout() -> None:
-    txn = rpc_pb2.TxnRequest.FromString(calls.compare_and_put(100).message(42))
-    assert txn.compare[0].key == txn.success[0].request_put.key == key_of(42)
-    assert txn.failure[0].request_range.key == key_of(42)
-    assert txn.compare[0].WhichOneof("target_union") == "version"
 
 
 def test_conditional_put_fails_for_existing_keys() -> None:
@@ -98,20 +84,13 @@ def test_random_keys_are_reproducible_and_cover_the_space() -> None:
 
 
 def test_sequential_space_yields_each_key_once() -> None:
-    drawn = list(draw([calls.delete()], Space(50, step=1)))
+    drawn = list(draw([calls.put(100)], Space(50, step=1)))
     assert len(drawn) == 50
     assert len({fragments for fragments, _, _ in drawn}) == 50
 
 
-def test_methods_are_chosen_by_weight(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(requests, "_DRAWN", 10_000)
-    methods = [calls.range_keys().weighted(9), calls.put(100)]
-    drawn = itertools.islice(draw(methods, Space(1000)), 10_000)
-    assert sum(writes for _, _, writes in drawn) == pytest.approx(1000, rel=0.15)
-
-
 def test_method_round_trips_through_json() -> None:
-    method = calls.compare_and_put(100)
+    method = calls.failing_conditional_put(100)
     assert Method.from_json(method.to_json()) == method
 
 

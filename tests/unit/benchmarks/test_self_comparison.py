@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from benchmarks.generator.jobs import Outcome
-from benchmarks.self_comparison import p99_ratio
+from benchmarks.scenarios.self_comparison import p99_ratio
 
 
 def outcome(**extra: float) -> Outcome:

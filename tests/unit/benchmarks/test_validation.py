@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from benchmarks.generator.jobs import Outcome
-from benchmarks.validation import reasons_void
+from benchmarks.scenarios.validation import reasons_void
 
 GOOD = Outcome(
     count=900,

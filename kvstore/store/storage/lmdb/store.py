@@ -348,8 +348,7 @@ def truncation_error(env: lmdb.Environment, path: Path) -> str:
 # Linux caches a file in folios whose size matches the write that created them. LMDB writes up to
 # 256 KiB per call when the store grows, but single pages when puts modify it. On ext4 (since Linux
 # 6.16), writing one page iterates over every block in its folio. With a million keys, that cost 2
-# µs of a 17 µs put (`python -m benchmarks.applying --keys 1000000`). This module therefore writes
-# each page individually before LMDB uses it.
+# µs of a 17 µs put. This module therefore writes each page individually before LMDB uses it.
 
 
 class Preallocator:

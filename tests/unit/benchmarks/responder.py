@@ -1,7 +1,4 @@
-"""A no-op server that immediately returns a fixed response to every call.
-
-The rate against it is the highest that the generator can measure.
-"""
+"""A no-op server that immediately returns a fixed response to every call."""
 
 from __future__ import annotations
 
@@ -113,16 +110,3 @@ class Responder:
         except OSError:
             return False
         return True
-
-
-def main() -> None:
-    responder = Responder()
-    print(responder.port, flush=True)
-    try:
-        responder.serve()
-    except KeyboardInterrupt:
-        pass
-
-
-if __name__ == "__main__":
-    main()

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import argparse
 import itertools
-import sys
 
-from benchmarks.comparison.session import Session, main, parser_of
+from benchmarks.comparison.session import Session, add_options, run_session
 from benchmarks.requests import consul, etcd, ranking, registry, zookeeper
 
 APIS = {
@@ -33,7 +32,7 @@ def run(session: Session) -> None:
             measure(session)
     for build in session.builds:
         print(f"\n{build}, worst first:")
-        for name, baseline, *cells in ranking.lines([session.document], build):
+        for name, baseline, *cells in ranking.lines(session.document.results, build):
             print(f"{name:26}{baseline:21}", *(f"{cell:>12}" for cell in cells))
 
 
@@ -43,8 +42,8 @@ def _size(text: str) -> int:
     return int(text)
 
 
-def _options() -> argparse.Namespace:
-    parser = parser_of("requests", __doc__, list(itertools.chain(*APIS.values())), seconds=1)
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
+    add_options(parser, list(itertools.chain(*APIS.values())), seconds=1)
     add = parser.add_argument
     add(
         "--api", choices=APIS, nargs="+", default=list(APIS),
@@ -57,12 +56,8 @@ def _options() -> argparse.Namespace:
     add("--auth", choices=("off", "on"), nargs="+", default=("off", "on"), help="authentication")
     add("--follower", action="store_true", help="send to a follower, not the leader")
     add("--warmup", type=float, default=30, help="longest JVM warm-up per run (default: 30 s)")
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     options.only = [name for api in options.api for name in APIS[api] if name in options.only]
     if not options.only:
         parser.error(f"--only selects no row of --api {' '.join(options.api)}; omit one of them")
-    return options
-
-
-if __name__ == "__main__":
-    sys.exit(main("requests", _options(), run))
+    return run_session("requests", options, run)

@@ -1,8 +1,8 @@
 """Measures the resource use and change propagation of a large mesh on three local members.
 
-    python -m benchmarks.company                              # about 5 minutes
-    python -m benchmarks.company --scale 0.01                 # a quick check
-    python -m benchmarks.company --proxies 10000 --only drains
+    python -m benchmarks company                              # about 5 minutes
+    python -m benchmarks company --scale 0.01                 # a quick check
+    python -m benchmarks company --proxies 10000 --only drains
 
 Scale 1 has 1,000 services with 20 instances each, 200 mesh resources, 1,000 proxies and 1,000
 proxyless gRPC clients. Every xDS client calls `service-0` and four other services, and the
@@ -13,13 +13,12 @@ times rather than latencies.
 from __future__ import annotations
 
 import argparse
-import sys
 from pathlib import Path
 
 from benchmarks.company.client_pool import run_clients
 from benchmarks.company.measurements import MEASUREMENTS, Scenario
 from benchmarks.company.topology import Company, apply, manifest
-from benchmarks.registry.command import parser, run_measurements
+from benchmarks.registry.command import add_options, run_measurements
 from benchmarks.registry.harness import Report, memory_mb, start
 
 _INSTANCES = 20
@@ -60,23 +59,15 @@ async def measure(notes: Report, options: argparse.Namespace, directory: Path) -
             await company.crowd.close()
 
 
-def main() -> int:
-    argument_parser = parser("benchmarks.company", __doc__, MEASUREMENTS)
-    argument_parser.add_argument(
-        "--proxies", type=int, help="number of proxies (overrides --scale)"
-    )
-    argument_parser.add_argument(
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
+    add_options(parser, MEASUREMENTS)
+    parser.add_argument("--proxies", type=int, help="number of proxies (overrides --scale)")
+    parser.add_argument(
         "--programs", type=int, help="number of proxyless gRPC clients (overrides --scale)"
     )
-    argument_parser.add_argument(
-        "--rounds", type=int, default=20, help="number of changes of each kind"
-    )
-    argument_parser.add_argument(
+    parser.add_argument("--rounds", type=int, default=20, help="number of changes of each kind")
+    parser.add_argument(
         "--processes", type=int, default=1, help="number of processes for the simulated xDS clients"
     )
-    options = argument_parser.parse_args()
+    options = parser.parse_args(arguments)
     return run_measurements(options, {"company": lambda notes, at: measure(notes, options, at)})
-
-
-if __name__ == "__main__":
-    sys.exit(main())

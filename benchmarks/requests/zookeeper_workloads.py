@@ -24,8 +24,6 @@ HOT_NODES = 1_000
 CONNECTIONS = 9
 PIPELINE = 16
 CONTENDERS = 9
-WATCHERS = 300
-_SETS_PER_ROUND = 10
 _BATCH = 100
 _TIMEOUT_S = 30
 _OK = bytes(4)
@@ -166,10 +164,6 @@ def set_(load: Load) -> None:
     pipeline(load, [zk.set_data(path_of(n), VALUE) for n in range(HOT_NODES)])
 
 
-def create(load: Load) -> None:
-    pipeline(load, [zk.create(f"{load.new_node()}/n-", VALUE, zk.SEQUENTIAL)])
-
-
 def lock(load: Load) -> None:
     """Runs the standard lock recipe. Each contender releases the lock at once and queues again."""
     parent = load.new_node()
@@ -205,41 +199,3 @@ def lock(load: Load) -> None:
 
     for session in [load.session() for _ in range(CONTENDERS)]:
         begin(session)
-
-
-def fan_out(load: Load) -> None:
-    """Sets a node in rounds. A round starts when every watcher has all events of the last one."""
-    path, writer = load.new_node(), load.session()
-    sets = zk.frame(zk.set_data(path, VALUE)) * _SETS_PER_ROUND
-    missing = WATCHERS * _SETS_PER_ROUND
-
-    def written(replies: list[bytes]) -> int:
-        _check(replies)
-        return 0
-
-    def notified(events: list[bytes]) -> int:
-        nonlocal missing
-        missing -= len(events)
-        if missing < 0:
-            raise InvalidRunError("the watchers received more events than there were writes")
-        if not missing:
-            missing = WATCHERS * _SETS_PER_ROUND
-            writer.send(sets)
-        return len(events)
-
-    for _ in range(WATCHERS):
-        watcher = load.session()
-        watcher.call(zk.add_persistent_watch(path))
-        load.handle(watcher, notified)
-    load.handle(writer, written)
-    writer.send(sets)
-
-
-WORKLOADS: dict[str, Callable[[Load], None]] = {
-    "get": get,
-    "set": set_,
-    "lock": lock,
-    "fan-out": fan_out,
-    # Last, because it leaves the faster side with the larger tree.
-    "create": create,
-}

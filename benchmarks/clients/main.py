@@ -1,8 +1,8 @@
 """Compares kvstore's Python clients with `etcd3` and `aetcd`, in alternating runs on one server.
 
     pip install '.[bench]'
-    python -m benchmarks.clients                                   # about three minutes
-    python -m benchmarks.clients --server etcd --only put,watch --pairs 5
+    python -m benchmarks clients                                   # about three minutes
+    python -m benchmarks clients --server etcd --only put,watch --pairs 5
 
 `put` and `get` send one request at a time. The `-pipelined` loads keep `--inflight` requests in
 flight, with one thread or coroutine each. `watch` counts the events that one watch receives while
@@ -17,7 +17,7 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from statistics import median
@@ -27,11 +27,11 @@ from benchmarks import calls
 from benchmarks.clients.worker import EVENTS_EACH, LOADS, Task, WorkerResult
 from benchmarks.generator.jobs import Job, Outcome
 from benchmarks.host import describe
-from benchmarks.sides import Side, StoreError, environment, generate, kinds
+from benchmarks.sides import Side, environment, generate, kinds
 from benchmarks.stats import median_interval, ratios
 from tests.support.builds import ROOT
 
-__all__ = ("Comparison", "metrics", "last_line", "line", "main", "missing", "parser", "start")
+__all__ = ("Comparison", "metrics", "last_line", "line", "main", "missing", "start")
 
 INSTALL = "pip install '.[bench]'"
 MATCHES = {"etcd3": "Client", "aetcd": "AsyncClient"}
@@ -223,90 +223,67 @@ class Bench:
         )
 
 
-def parser(
-    module: str, about: str | None, loads: Iterable[str], against: Iterable[str]
-) -> argparse.ArgumentParser:
-    """Returns a parser with the options common to client comparisons."""
-    argument_parser = argparse.ArgumentParser(
-        prog=f"python -m {module}",
-        description=about,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    argument_parser.add_argument("--only", default=",".join(loads), metavar="LOAD,…")
-    argument_parser.add_argument("--against", default=",".join(against), metavar=",".join(against))
-    argument_parser.add_argument("--transport", help="ignored; accepted for compatibility")
-    argument_parser.add_argument(
+def _add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--only", default=",".join(LOADS), metavar="LOAD,…")
+    parser.add_argument("--against", default=",".join(MATCHES), metavar=",".join(MATCHES))
+    parser.add_argument(
         "--inflight",
         type=int,
         default=64,
         help="requests in flight for the pipelined loads (default: 64)",
     )
-    argument_parser.add_argument("--pairs", type=int, default=5)
-    argument_parser.add_argument("--seconds", type=float, default=2.0)
-    argument_parser.add_argument("--warmup", type=float, default=0.5)
-    argument_parser.add_argument("--keys", type=int, default=1000)
-    argument_parser.add_argument("--value", type=int, default=100, help="bytes: 100")
-    argument_parser.add_argument(
+    parser.add_argument("--pairs", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=2.0)
+    parser.add_argument("--warmup", type=float, default=0.5)
+    parser.add_argument("--keys", type=int, default=1000)
+    parser.add_argument("--value", type=int, default=100, help="bytes: 100")
+    parser.add_argument(
         "--python",
         default=sys.executable,
         help="Python interpreter that has the packages installed",
     )
-    argument_parser.add_argument("--directory", type=Path, default=ROOT / "build")
-    argument_parser.add_argument(
+    parser.add_argument("--directory", type=Path, default=ROOT / "build")
+    parser.add_argument(
         "--json", type=Path, metavar="FILE", help="also write the results to this file"
     )
-    return argument_parser
-
-
-def _parser() -> argparse.ArgumentParser:
-    argument_parser = parser("benchmarks.clients", __doc__, LOADS, MATCHES)
-    argument_parser.add_argument("--server", choices=("kvstore", "etcd"), default="kvstore")
-    argument_parser.add_argument("--nodes", type=int, default=1)
-    argument_parser.add_argument(
+    parser.add_argument("--server", choices=("kvstore", "etcd"), default="kvstore")
+    parser.add_argument("--nodes", type=int, default=1)
+    parser.add_argument(
         "--same-protobuf", action="store_true",
         help="make Client use pure Python protobuf, as etcd3 must",
     )  # fmt: skip
-    return argument_parser
 
 
-def main() -> int:
-    options = _parser().parse_args()
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
+    _add_options(parser)
+    options = parser.parse_args(arguments)
     loads = options.only.split(",")
     packages = options.against.split(",")
     unknown = {*loads} - {*LOADS} | {*packages} - {*MATCHES}
     if unknown:
-        print(f"benchmarks: unknown load or package: {', '.join(sorted(unknown))}", file=sys.stderr)
-        return 1
+        parser.error(f"unknown load or package: {', '.join(sorted(unknown))}")
     options.directory.mkdir(parents=True, exist_ok=True)
-    document: dict[str, Any] = {"command": sys.argv[1:], "results": []}
-    try:
-        both = kinds()
-        document["machine"] = describe(both, options.directory)
-        kind = both[0] if options.server == "kvstore" else both[1]
-        present = []
-        for package in packages:
-            reason = missing(package, options.python, variables(package, same_protobuf=False))
-            print(reason or f"{package}: compared with {MATCHES[package]}")
-            present += [] if reason else [package]
-        print(HEAD, flush=True)
-        with (
-            tempfile.TemporaryDirectory(dir=options.directory, prefix="clients-") as scratch,
-            Side.running(kind, Path(scratch), options.nodes) as side,
-            side.active(),
-        ):
-            bench = Bench(side, options)
-            for package in present:
-                for load in loads:
-                    one = bench.compare(load, package)
-                    print(line(one), flush=True)
-                    document["results"].append(asdict(one))
-    except StoreError as error:
-        print(f"benchmarks: {error}", file=sys.stderr)
-        return 1
+    document: dict[str, Any] = {"command": arguments, "results": []}
+    both = kinds()
+    document["machine"] = describe(both, options.directory)
+    kind = both[0] if options.server == "kvstore" else both[1]
+    present = []
+    for package in packages:
+        reason = missing(package, options.python, variables(package, same_protobuf=False))
+        print(reason or f"{package}: compared with {MATCHES[package]}")
+        present += [] if reason else [package]
+    print(HEAD, flush=True)
+    with (
+        tempfile.TemporaryDirectory(dir=options.directory, prefix="clients-") as scratch,
+        Side.running(kind, Path(scratch), options.nodes) as side,
+        side.active(),
+    ):
+        bench = Bench(side, options)
+        for package in present:
+            for load in loads:
+                one = bench.compare(load, package)
+                print(line(one), flush=True)
+                document["results"].append(asdict(one))
     if options.json:
         options.json.write_text(json.dumps(document, indent=1) + "\n")
     return 0 if present and all(each["pairs"] for each in document["results"]) else 2
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import argparse
-import sys
 import tempfile
 from pathlib import Path
 
 from benchmarks.operations.rows import LEAST_MEMBERS, ROWS
 from benchmarks.operations.sizes import Sizes
-from benchmarks.sides import Side, StoreError, kinds
+from benchmarks.sides import Side, kinds
 from tests.support.builds import BUILDS, ROOT, choose
 
 
-def main() -> int:
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
     """Prints one line per operation and server."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.operations", description=__doc__)
     parser.add_argument(
         "rows",
         nargs="*",
@@ -45,32 +43,22 @@ def main() -> int:
     parser.add_argument(
         "--build", default="source", choices=BUILDS, help="kvstore build to measure"
     )
-    flags = parser.parse_args()
+    flags = parser.parse_args(arguments)
     unknown = set(flags.rows) - ROWS.keys()
     if unknown:
         parser.error(f"unknown row: {', '.join(sorted(unknown))}")
     sizes = Sizes(flags.mb, flags.value, flags.rate, flags.timeout, flags.keys, flags.updates)
-    try:
-        choose(flags.build)
-        for name in flags.rows or ROWS:
-            members = max(flags.nodes, LEAST_MEMBERS.get(name, 1))
-            for kind in kinds():
-                if flags.side in (None, kind.name):
-                    with (
-                        tempfile.TemporaryDirectory(dir=ROOT / "build", prefix="bench-") as scratch,
-                        Side.running(kind, Path(scratch), members) as side,
-                        side.active(),
-                    ):
-                        results = ROWS[name](side, sizes)
-                        summary = ", ".join(
-                            f"{what} {value:.2f}" for what, value in results.items()
-                        )
-                        print(f"{name:15} {kind.name:8} {summary}", flush=True)
-    except (StoreError, ValueError) as error:
-        print(f"benchmarks: {error}", file=sys.stderr)
-        return 1
+    choose(flags.build)
+    for name in flags.rows or ROWS:
+        members = max(flags.nodes, LEAST_MEMBERS.get(name, 1))
+        for kind in kinds():
+            if flags.side in (None, kind.name):
+                with (
+                    tempfile.TemporaryDirectory(dir=ROOT / "build", prefix="bench-") as scratch,
+                    Side.running(kind, Path(scratch), members) as side,
+                    side.active(),
+                ):
+                    results = ROWS[name](side, sizes)
+                    summary = ", ".join(f"{what} {value:.2f}" for what, value in results.items())
+                    print(f"{name:15} {kind.name:8} {summary}", flush=True)
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -15,10 +15,10 @@ from benchmarks import calls
 from benchmarks.background import Background
 from benchmarks.generator.jobs import Job, Outcome
 from benchmarks.generator.steady import END
-from benchmarks.loads import Run, Timing, run_load
-from benchmarks.rows import BASE_KEYS, Row
+from benchmarks.scenarios.loads import Run, Timing, run_load
+from benchmarks.scenarios.rows import BASE_KEYS, Row
+from benchmarks.scenarios.validation import reasons_void
 from benchmarks.sides import Side, StoreError, generate
-from benchmarks.validation import reasons_void
 from tests.support.servers import Server
 
 __all__ = ("own_snapshot_p99", "p99_ratio", "put_keys", "snapshot_p99")

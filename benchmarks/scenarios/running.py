@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import subprocess
-import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass, field
@@ -12,16 +10,12 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from benchmarks import calls
-from benchmarks.generator.jobs import Job
-from benchmarks.loads import CONNECTIONS, Run, Timing, run_load
-from benchmarks.rows import ONCE, SPECIALS, Row
-from benchmarks.security import Security
-from benchmarks.sides import Kind, Side, generate
-from benchmarks.specials import run_special
-from tests.support.builds import ROOT
+from benchmarks.scenarios.loads import Run, Timing, run_load
+from benchmarks.scenarios.rows import ONCE, SPECIALS, Row
+from benchmarks.scenarios.specials import run_special
+from benchmarks.sides import Kind, Side
 
-__all__ = ("Plan", "Result", "ceilings", "measure", "summary")
+__all__ = ("Plan", "Result", "measure", "summary")
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,8 +29,6 @@ class Plan:
     directory: Path
     """The parent directory of both servers' data, so that they use the same disk."""
     fresh: bool = False
-    tls: bool = False
-    users: bool = False
 
 
 @dataclass
@@ -54,10 +46,6 @@ class Result:
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self)
-
-    @classmethod
-    def from_json(cls, value: dict[str, Any]) -> Result:
-        return cls(Row(**value["row"]), value["pairs"], value["void"])
 
 
 def measure(rows: list[Row], plan: Plan, on_result: Callable[[Result], None]) -> list[Result]:
@@ -78,11 +66,8 @@ def _both(plan: Plan, nodes: int) -> Iterator[list[Side]]:
         tempfile.TemporaryDirectory(dir=plan.directory, prefix="bench-") as scratch,
         contextlib.ExitStack() as stack,
     ):
-        security = Security(Path(scratch), tls=plan.tls, users=plan.users)
         yield [
-            stack.enter_context(
-                Side.running(kind, Path(scratch), nodes, fresh=plan.fresh, protection=security)
-            )
+            stack.enter_context(Side.running(kind, Path(scratch), nodes, fresh=plan.fresh))
             for kind in plan.kinds
         ]
 
@@ -133,33 +118,3 @@ def summary(run: Run) -> dict[str, Any]:
         **done.extra,
         **run.extra,
     }
-
-
-def ceilings(rows: list[Row], timing: Timing) -> dict[int, float]:
-    """Returns the generator's rate against a no-op server, by number of calls in flight."""
-    levels = sorted({row.inflight for row in rows if row.load not in SPECIALS})
-    rates: dict[int, float] = {}
-    with subprocess.Popen(
-        [sys.executable, "-m", "benchmarks.generator.responder"],
-        stdout=subprocess.PIPE, text=True, cwd=ROOT,
-    ) as empty:  # fmt: skip
-        assert empty.stdout is not None
-        try:
-            port = int(empty.stdout.readline())
-            for inflight in levels:
-                done = generate(
-                    Job(
-                        kind="unary",
-                        ports=[port],
-                        connections=min(CONNECTIONS, inflight),
-                        inflight=inflight,
-                        seconds=timing.seconds,
-                        warmup_s=timing.warmup_s,
-                        methods=[calls.put(100).to_json()],
-                        keys=1000,
-                    )
-                )
-                rates[inflight] = done.count / done.seconds
-        finally:
-            empty.terminate()
-    return rates

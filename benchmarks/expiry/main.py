@@ -7,21 +7,18 @@ and the other rows with those two.
 from __future__ import annotations
 
 import argparse
-import sys
 import tempfile
 from pathlib import Path
 
-from benchmarks.comparison.tables import describe_host, wrapped
+from benchmarks.comparison.tables import describe_host, wrapped, write_blocks
 from benchmarks.expiry.measurement import Result, measure
 from benchmarks.expiry.report import ROWS, Row, Runs, expiry_table
 from benchmarks.host import describe_machine
-from benchmarks.report import write_blocks
 from benchmarks.sides import Kind, Side, StoreError, kinds, version_of
 from tests.support.builds import BUILDS, ROOT, choose, chosen
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.expiry", description=__doc__)
+def _add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--only", nargs="+", choices=ROWS, default=list(ROWS), help="rows to run")
     parser.add_argument("--pairs", type=int, default=1, help="number of runs per row and server")
     parser.add_argument("--alone", action="store_true", help="measure kvstore without etcd")
@@ -35,7 +32,6 @@ def _parser() -> argparse.ArgumentParser:
         help="directory for the servers' data (not a tmpfs)",
     )
     parser.add_argument("--docs", type=Path, help="page whose `expiry` table is replaced")
-    return parser
 
 
 def run(kind: Kind, row: Row, directory: Path) -> Result:
@@ -53,9 +49,10 @@ def run(kind: Kind, row: Row, directory: Path) -> Result:
     return result
 
 
-def main() -> None:
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     """Measures the rows, and prints their table."""
-    options = _parser().parse_args()
+    _add_options(parser)
+    options = parser.parse_args(arguments)
     choose(options.build)
     kvstore, etcd = kinds()
     options.directory.mkdir(parents=True, exist_ok=True)
@@ -67,16 +64,9 @@ def main() -> None:
             runs.kvstore.append(run(kvstore, row, options.directory))
             if not (row.baseline or options.alone):
                 runs.etcd.append(run(etcd, row, options.directory))
-    command = f"python -m benchmarks.expiry --build {options.build} --pairs {options.pairs}"
+    command = f"python -m benchmarks expiry --build {options.build} --pairs {options.pairs}"
     peer = "" if options.alone else f"; etcd {'.'.join(map(str, version_of(etcd.version())))}"
     block = expiry_table(measured) + "\n" + wrapped(f"`{command}` on {host}{peer}.")
     print(f"\n{block}")
     if options.docs:
         write_blocks({"expiry": block}, options.docs)
-
-
-if __name__ == "__main__":
-    try:
-        main()
-    except (StoreError, ValueError) as error:
-        sys.exit(f"benchmarks.expiry: {error}")

@@ -8,7 +8,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import functools
-import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -16,7 +15,7 @@ from pathlib import Path
 
 from benchmarks.comparison.processes import Program
 from benchmarks.comparison.results import Result, Run
-from benchmarks.comparison.session import Session, main, parser_of
+from benchmarks.comparison.session import Session, add_options, run_session
 from benchmarks.discovery import contenders, loads
 from benchmarks.discovery.background import CHANGES_PER_S
 from benchmarks.discovery.contenders import CONSUL, COREDNS, Contender
@@ -42,8 +41,6 @@ ROWS = (
     Row("health", "Health lookups", WRK, _HTTP_PEERS),
     Row("dns", "DNS A and SRV", DNSPERF, _DNS_PEERS),
     Row("wake", f"A deregistration reaches {QUERIES} blocking queries", None, ("consul",)),
-    # The last row on its clusters, because it adds instances.
-    Row("register", "Registrations", WRK, ("consul",)),
     Row("health-churn", f"Health lookups, {_CHURN}", WRK, _HTTP_PEERS, churn=True),
     Row("dns-churn", f"DNS A and SRV, {_CHURN}", DNSPERF, _DNS_PEERS, churn=True),
 )
@@ -52,8 +49,6 @@ ROWS = (
 def _run_once(row: Row, contender: Contender, scratch: Path, seconds: int) -> Run:
     if row.name == "wake":
         return wake_up(contender)
-    if row.name == "register":
-        return loads.registrations(contender, scratch, seconds)
     lookups = loads.dns_lookups if row.tool is DNSPERF else loads.health_lookups
     return lookups(contender, scratch, seconds, churn=row.churn)
 
@@ -134,14 +129,10 @@ def run(session: Session) -> None:
             _measure(session, some, consul=consul, etcd=etcd)
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = parser_of("discovery", __doc__, [row.name for row in ROWS], seconds=3)
+def main(parser: argparse.ArgumentParser, arguments: list[str]) -> int:
+    add_options(parser, [row.name for row in ROWS], seconds=3)
     parser.add_argument(
         "--churn-services", type=int, choices=(200, 500, 1000, 2000, 5000), default=2000,
         help="number of services in the rows with churn (default: 2000)",
     )  # fmt: skip
-    return parser
-
-
-if __name__ == "__main__":
-    sys.exit(main("discovery", _parser().parse_args(), run))
+    return run_session("discovery", parser.parse_args(arguments), run)

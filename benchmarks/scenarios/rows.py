@@ -9,26 +9,18 @@ from itertools import product
 __all__ = (
     "LOADS",
     "SPECIALS",
-    "UNARY",
     "Row",
     "Selection",
     "Target",
+    "default_rows",
     "select",
-    "table",
     "target_of",
 )
 
-LOADS = (
-    "put", "range", "range-follower", "serializable", "range-1000", "txn", "mixed",
-    "lease-grant", "keepalive", "watch-fanout", "watch-shared", "watch-keys", "watch-latency",
-    "delete",
-)  # fmt: skip
-"""The timed loads, in execution order. `delete` is last because it empties the store."""
+LOADS = ("watch-fanout", "watch-shared", "watch-keys", "watch-latency")
+"""The timed loads, which have a fixed concurrency and fixed keys."""
 
-SPECIALS = (
-    "failover", "restart", "memory", "h2load-put", "h2load-range",
-    "put-keys", "snapshot-p99", "snapshot-own-p99", "leases",
-)  # fmt: skip
+SPECIALS = ("failover", "put-keys", "snapshot-p99", "snapshot-own-p99", "leases")
 """The measurements that have their own procedure."""
 
 KVSTORE_ONLY = {"snapshot-own-p99"}
@@ -36,21 +28,7 @@ KVSTORE_ONLY = {"snapshot-own-p99"}
 ONCE = {"leases"}
 """The loads that run only one pair, because each run must outlast the lease TTL."""
 
-THREE_ONLY = {"range-follower", "failover"}
-STREAMS = {"keepalive", "watch-fanout", "watch-shared", "watch-keys", "watch-latency"}
-"""The streaming loads, which have a fixed concurrency."""
-UNARY = set(LOADS) - STREAMS
-"""The unary loads. Only these can be measured with TLS and authentication."""
-KEYLESS = STREAMS | {"lease-grant"}
-WITHOUT_CONCURRENCY = {
-    "failover",
-    "restart",
-    "memory",
-    "snapshot-p99",
-    "snapshot-own-p99",
-    "leases",
-}
-"""The measurements that have no concurrency setting."""
+THREE_ONLY = {"failover"}
 
 BASE_INFLIGHT, BASE_VALUE, BASE_KEYS = 128, 100, 1_000
 MANY_KEYS = 1_000_000
@@ -81,11 +59,11 @@ class Row:
     def name(self) -> str:
         nodes = "1 node" if self.nodes == 1 else f"{self.nodes} nodes"
         parts = [self.load, nodes]
-        if self.load not in STREAMS and self.load not in WITHOUT_CONCURRENCY:
+        if self.load == "put-keys":
             parts.append(f"{self.inflight:,} in flight")
         if self.load == "leases":
             parts.append(f"{self.keys:,} leases")
-        elif self.load not in KEYLESS and self.load != "failover":
+        elif self.load not in LOADS and self.load != "failover":
             if self.value_bytes != BASE_VALUE:
                 parts.append(f"{self.value_bytes:,} B")
             if self.keys != BASE_KEYS:
@@ -109,11 +87,6 @@ class Target:
         return "goal" if ratio >= self.goal else "must" if ratio >= self.must else "missed"
 
 
-RATES = {
-    "put", "range", "range-follower", "serializable", "range-1000", "txn", "keepalive",
-    "watch-fanout",
-}  # fmt: skip
-"""The loads that must be faster than etcd with three members."""
 OWN_TARGETS = {
     "put-keys": ((Row("put-keys", keys=MANY_KEYS),), Target(0.8, 0.95, own=True)),
     "snapshot-p99": (
@@ -137,29 +110,21 @@ def target_of(row: Row, build: str = "compiled") -> Target | None:
     if row.load in OWN_TARGETS:
         points, target = OWN_TARGETS[row.load]
         return target if row in points else None
-    keys = 1_000_000 if row.load == "memory" else BASE_KEYS
-    if (row.value_bytes, row.keys) != (BASE_VALUE, keys):
+    if (row.value_bytes, row.keys) != (BASE_VALUE, BASE_KEYS):
         return None
-    if row.load in {"failover", "watch-latency", "memory"}:
-        return {
-            "failover": Target(1.1, 0.8, less=True),
-            "watch-latency": Target(1.2, 1.0, less=True),
-            "memory": Target(0.6, 0.2, less=True),
-        }[row.load]
-    levels = {"put": (1, 128, 1024)}.get(row.load, (128,))
-    compared = row.load in RATES and row.nodes == 3
-    if not compared or (row.load not in STREAMS and row.inflight not in levels):
-        return None
-    return Target(1.2, 2.0) if build == "compiled" else Target(1.0, 1.2)
+    match row.load:
+        case "failover":
+            return Target(1.1, 0.8, less=True)
+        case "watch-latency":
+            return Target(1.2, 1.0, less=True)
+        case "watch-fanout" if row.nodes == 3:
+            return Target(1.2, 2.0) if build == "compiled" else Target(1.0, 1.2)
+    return None
 
 
-def table() -> list[Row]:
-    """Returns the rows of benchmarks/README.md: small three-member rows with a target."""
-    return [
-        row
-        for row in select(Selection(nodes=[3]))
-        if row.scenario == Row("put").scenario and target_of(row)
-    ]
+def default_rows() -> list[Row]:
+    """Returns the rows that `make bench` runs: small three-member rows with a target."""
+    return [Row("watch-fanout"), Row("watch-latency"), Row("failover")]
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,25 +141,9 @@ class Selection:
 def standard() -> Iterable[Row]:
     """Yields rows that vary a base case (3 nodes, 128 in flight, 100 B, 1,000 keys)."""
     for nodes in (1, 3):
-        for load in ("put", "range", "serializable", "txn", "mixed"):
-            for inflight in (1, 8, 128, 1024):
-                yield Row(load, nodes, inflight)
-        for load in ("range-follower", "range-1000", "delete", "lease-grant"):
-            for inflight in (1, 128):
-                yield Row(load, nodes, inflight)
-        for load in sorted(STREAMS):
+        for load in LOADS:
             yield Row(load, nodes)
-        yield Row("h2load-put", nodes)
-        yield Row("h2load-range", nodes)
-    for load in ("put", "range", "mixed"):
-        for value in (1024, 16 * 1024):
-            yield Row(load, value_bytes=value)
-        for keys in (100_000, 1_000_000):
-            yield Row(load, keys=keys)
     yield Row("failover")
-    for keys in (100_000, 1_000_000):
-        yield Row("restart", 1, keys=keys)
-        yield Row("memory", 1, keys=keys)
     yield Row("put-keys", keys=MANY_KEYS)
     # A million values of 1 KB produce a 1 GB snapshot.
     yield Row("snapshot-p99", 1, value_bytes=1024, keys=MANY_KEYS)
@@ -212,7 +161,7 @@ def select(selection: Selection) -> list[Row]:
         rows = [
             Row(*point)
             for point in product(
-                selection.only or ("put",),
+                selection.only or ("put-keys",),
                 selection.nodes or (3,),
                 selection.inflight or (BASE_INFLIGHT,),
                 selection.value_bytes or (BASE_VALUE,),

@@ -1,1 +1,0 @@
-"""Compares three members with a three-server ZooKeeper ensemble."""
