@@ -55,7 +55,7 @@ def rolling_restart(side: Side, sizes: Sizes) -> dict[str, float]:
     Returns the numbers of writes and failures, and the slowest write.
     """
     side.fill(sizes.keys, sizes.value_bytes)
-    writers = Writers(side.cluster)
+    writers = Writers(side.cluster, count=4)
     side.disconnect()
     with writers.running():
         for server in (*side.followers(), side.leader):
