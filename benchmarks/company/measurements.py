@@ -142,6 +142,8 @@ def _report_delays(scenario: Scenario, what: str, rounds: list[list[float]]) -> 
 
 async def drains(scenario: Scenario) -> None:
     """Measures the propagation of draining and restoring an instance of the hot service."""
+    # An even number of changes leaves the instance restored.
+    count = scenario.rounds + scenario.rounds % 2
 
     async def drain(number: int) -> None:
         name = instance(0, 0).name
@@ -152,10 +154,10 @@ async def drains(scenario: Scenario) -> None:
             await _propagation_delays(
                 scenario, ResourceType.ENDPOINTS, _ENDPOINTS, lambda n=number: drain(n)
             )
-            for number in range(2 * (scenario.rounds // 2))
+            for number in range(count)
         ]
 
-    with scenario.cost("drains", scenario.clients.count * scenario.rounds):
+    with scenario.cost("drains", scenario.clients.count * count):
         _report_delays(scenario, "drains", await rounds())
     async with background_load(scenario):
         found = await rounds()
