@@ -53,7 +53,7 @@ class Connection(asyncio.Protocol):
         for _ in range(data.count(b"\\r\\n\\r\\n")):
             self.transport.write(b"HTTP/1.1 200 OK\\r\\ncontent-length: 5\\r\\n\\r\\npaid\\n")
 
-async def main(parser: argparse.ArgumentParser, arguments: list[str]):
+async def main():
     values = [os.environ.get(name, "") for name in sys.argv[2:]]
     pathlib.Path(sys.argv[1]).write_text("".join(values))
     loop = asyncio.get_running_loop()
