@@ -19,7 +19,10 @@ from kvstore.extensions.mesh.envoy.detection import (
     service_port,
 )
 from kvstore.extensions.mesh.envoy.egress import blocking_policy
-from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
+from kvstore.extensions.mesh.envoy.gateway.certificate_users import certificate_users
+from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry
+from kvstore.extensions.mesh.envoy.gateway.transport import REMEDY, without_sidecars
+from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient
 from kvstore.extensions.mesh.envoy.push_context import (
     PushContext,
     TranslationContext,
@@ -46,6 +49,7 @@ from kvstore.extensions.mesh.policy.precedence import (
     destination_rule_of,
     hosts_of,
     request_authentications_of,
+    selected,
     service_entry_of,
     virtual_service_of,
 )
@@ -54,12 +58,13 @@ from kvstore.extensions.mesh.protocols import declares_protocol
 from kvstore.extensions.mesh.resources.common_types import (
     APP_PORTS_KEY,
     GATEWAY_SERVICE,
+    TLS_MODE,
     protocol_of,
 )
 from kvstore.extensions.mesh.resources.endpoint_slices import targets_of
 from kvstore.extensions.mesh.resources.gateway import Gateway, Server
 from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource
-from kvstore.extensions.mesh.resources.routing import VirtualService
+from kvstore.extensions.mesh.resources.routing import Destination, VirtualService
 from kvstore.extensions.mesh.resources.traffic import DestinationRule
 from kvstore.model.instances import ISSUERS, Instance, results_of
 from kvstore.model.interface import ServiceName, ValidationError
@@ -138,6 +143,8 @@ def explain(
         *analysis.unenforced(sidecars),
         *tokens(context, backend, sidecars),
         *at_gateways(context, host, routing.resource),
+        *_uncertified_gateways(push, backend),
+        *_withheld_certificates(push, host),
         *(finding_of(each, names_instances=len(verdicts) > 1) for each in verdicts),
     )
     resources = context.result(None).sources
@@ -176,11 +183,13 @@ def _client(push: PushContext, caller_service: ServiceName | None, namespace: st
     label_sets = [set(labels_of(each).items()) for each in instances]
     common = set.intersection(*label_sets) if instances else {("app", caller_service.service)}
     identity = "its own" if all(map(is_in_mesh, instances)) else ""
+    is_gateway = caller_service.service == GATEWAY_SERVICE and "istio" in dict(common)
     return XdsClient(
         caller_service.namespace,
         caller_service.service,
         labels=tuple(sorted(common)),
         identity=identity,
+        dialect=Dialect.GATEWAY if is_gateway else Dialect.ENVOY,
     )
 
 
@@ -284,6 +293,63 @@ def _gateway_lines(
             yield f"route requests for it to {format_list(dict.fromkeys(destinations))}"
         elif is_described and str(host) in destinations:
             yield f"expose it as {format_list(names)}"
+
+
+def _uncertified_gateways(push: PushContext, backend: Backend) -> Iterator[ExplainFinding]:
+    """Reports the gateways that leave out some of the backend's endpoints."""
+    affected = [
+        each.id
+        for each in gateways_of(push)
+        if TLS_MODE not in each.labels.items()
+        and _size(without_sidecars(_gateway_context(push, each), backend, "")) < _size(backend)
+    ]
+    if affected:
+        text = f"without a certificate, {format_list(affected)} cannot call its sidecars; {REMEDY}"
+        yield ExplainFinding("gateways", False, text)
+
+
+def _withheld_certificates(push: PushContext, host: Host) -> Iterator[ExplainFinding]:
+    """Reports the namespaces whose routes at a gateway may not use the host's client
+    certificate."""
+    denied: set[str] = set()
+    for running in gateways_of(push):
+        context = _gateway_context(push, running)
+        for authors, destination in _gateway_destinations(context):
+            if destination.host == host and (users := certificate_users(context, destination)):
+                denied.update(set(authors) - users)
+    if denied:
+        text = (
+            f"routes in {format_list(sorted(denied))} fail at gateways, because the client "
+            "certificate belongs to another namespace; to share it, list theirs and the gateway's "
+            "in the DestinationRule's exportTo"
+        )
+        yield ExplainFinding("certificates", False, text)
+
+
+def _gateway_destinations(
+    context: TranslationContext,
+) -> Iterator[tuple[tuple[str, ...], Destination]]:
+    """Yields the destinations of a gateway's routes and mirrors, with the routes' namespaces."""
+    policies, caller = context.push.policies, context.caller
+    for gateway in selected(policies, caller.labels):
+        for server in gateway.spec.servers:
+            for resource, routes in bound_to(policies, gateway, server, caller):
+                for route in routes.http:
+                    authors = RouteEntry(resource, route).authors
+                    yield from ((authors, each) for each in route.destinations)
+                for stream in (*routes.tls, *routes.tcp):
+                    authors = (resource.name.namespace,)
+                    yield from ((authors, each.destination) for each in stream.route)
+
+
+def _size(backend: Backend) -> int:
+    return len(backend.instances) + len(backend.endpoints)
+
+
+def _gateway_context(push: PushContext, gateway: RunningGateway) -> TranslationContext:
+    labels = tuple(gateway.labels.items())
+    client = XdsClient(gateway.namespace, GATEWAY_SERVICE, labels=labels, dialect=Dialect.GATEWAY)
+    return TranslationContext(push, client)
 
 
 # ---- credentials --------------------------------------------------------------------------------
