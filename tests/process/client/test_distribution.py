@@ -73,7 +73,7 @@ def test_client_needs_only_its_dependencies_and_nothing_that_windows_lacks(tmp_p
     sources = {path: ROOT / path.relative_to(tmp_path) for path in tmp_path.rglob("*.py")}
     assert all(copy.read_bytes() == source.read_bytes() for copy, source in sources.items())
     packages = {path.stem for path in (tmp_path / "kvstore").iterdir()} - {"__init__", "py"}
-    assert packages == {"client", "integrations", "errors", "pb", "base", "model", "moved"}
+    assert packages == {"client", "integrations", "errors", "pb", "base", "model"}
     imported = {
         name.partition(".")[0] for path in sources.values() for name in backend.imports_of(path)
     }
@@ -114,9 +114,9 @@ def test_dependencies_match_those_of_the_server() -> None:
 
 def test_generated_code_accepts_the_oldest_protobuf() -> None:
     """TensorFlow 2.19 and Streamlit 1.44 need protobuf 5, which newer generated code rejects."""
-    assert "5.26.1" in REQUIRED["protobuf"]
+    assert "5.27" in REQUIRED["protobuf"]
     for path in (ROOT / "kvstore" / "pb").glob("*_pb2.py"):
-        assert "google.protobuf" not in path.read_text(), path.name
+        assert "runtime_version" not in path.read_text(), path.name
         descriptor = importlib.import_module(f"kvstore.pb.{path.stem}").DESCRIPTOR
         assert FileDescriptorProto.FromString(descriptor.serialized_pb).syntax == "proto3"
 
@@ -274,7 +274,7 @@ def test_both_distributions_behave_as_documented(
     def check_server() -> None:
         code = (
             "from kvstore.testing import TemporaryCluster\n"
-            "from kvstore.mesh import model\n"
+            "from kvstore.extensions.mesh.resources import model\n"
             "with TemporaryCluster() as cluster: cluster.client(timeout=60).put('key', 'value')"
         )
         run(python, "-I", "-c", code)

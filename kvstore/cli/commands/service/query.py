@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from kvstore.base.timestamps import format_time
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.exits import bad_args
@@ -28,7 +29,7 @@ from kvstore.cli.service_output.present import (
     show_json,
     show_lines,
 )
-from kvstore.cli.service_output.times import format_time, parse_moment
+from kvstore.cli.service_output.times import parse_moment
 from kvstore.client.registry import operations
 from kvstore.client.registry.instances import Health, Selection
 from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
@@ -52,7 +53,7 @@ _EVENTS_MAX = 10_000
 def list_(session: Session, /, namespace: str | None, prefix: str) -> None:
     """List services, by default in all namespaces."""
     result = call_registry(
-        session, operations.list_services(namespace=namespace or "", prefix=prefix), once=True
+        session, operations.list_services(namespace=namespace or "", prefix=prefix)
     )
     print_result(
         session, json_output.summaries(result), views.services(result), *views.service_notes(result)
@@ -87,7 +88,6 @@ def get(
         operations.get_instances(
             service, namespace=namespace, selection=requested, linearizable=linearizable
         ),
-        once=True,
     )
     remarks = views.instance_notes(
         ServiceName(namespace, service), result, selected=requested != Selection(health=Health.ALL)
@@ -123,7 +123,6 @@ def explain(
     result = call_registry(
         session,
         operations.explain(service, instance, namespace=namespace, selection=requested),
-        once=True,
     )
     if session.output_format == "json":
         show_json(json_output.explanation(result))
@@ -199,7 +198,6 @@ def history(
             limit=0 if point_in_time else limit,
             newest_first=not point_in_time,
         ),
-        once=True,
     )
     if session.output_format == "json":
         show_json(json_output.history(result, point_in_time=point_in_time))

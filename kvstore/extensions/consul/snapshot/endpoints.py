@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 
+from kvstore.base.async_interface import shielded
 from kvstore.base.audit_events import READ
 from kvstore.base.audit_notes import note_kind
 from kvstore.errors import EtcdError
@@ -111,7 +112,7 @@ class SnapshotEndpoints:
             self._require_management()
             # A client that disconnects must not leave the restore half done.
             self._applying = asyncio.create_task(_apply(restore), name="consul restore")
-            failure = await asyncio.shield(self._applying)
+            failure = await shielded(self._applying)
         if failure is not None:
             raise failure
         headers = {"Warning": f'299 - "{_skipped(restore)}"'} if restore.skipped else {}

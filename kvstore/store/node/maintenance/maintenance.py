@@ -324,9 +324,8 @@ class Maintenance:
             await asyncio.sleep(DEAD_SCAN_DELAY_S if is_busy else DEAD_SCAN_CHECK_S)
 
     def _is_store_usable(self) -> bool:
-        return (
-            not (self.disk.fenced or self._runtime.core.jobs.paused) and self._node.leader_id != 0
-        )
+        node = self._node
+        return bool(node.leader_id) and not (self.disk.fenced or self._runtime.core.jobs.paused)
 
     def _is_down(self, member_id: int) -> bool:
         is_connected = member_id in self._node.cluster.connected_members
@@ -354,7 +353,7 @@ class Maintenance:
         Raises DISK_SPACE_LOW if disk space, not the quota, is exhausted.
         """
         if self.disk.low_on_space:
-            self.quota.space_wanted.set()
+            self.quota.space_needed.set()
             raise DISK_SPACE_LOW
         if is_full := self.quota.is_full(cost_bytes):
             self.alarm_soon(rpc_pb2.NOSPACE)
