@@ -40,21 +40,13 @@ class SignedTokens:
         self._jwt = jwt
         self._method = method
         self._ttl_s = ttl_s
-        self._signing_key: Any = None
         algorithm = jwt.get_algorithm_by_name(method)
         if method.startswith("HS"):
-            self._signing_key = self._verifying_key = _load_key(algorithm, priv_key)
-            return
-        if priv_key:
-            self._signing_key = _load_key(algorithm, priv_key, "PRIVATE KEY")
-        if pub_key:
-            self._verifying_key = _load_key(algorithm, pub_key, "PUBLIC KEY", "CERTIFICATE")
+            signing = verifying = _load_key(algorithm, priv_key)
         else:
-            self._verifying_key = self._signing_key.public_key()
-        if self._signing_key is not None and self._verifying_key != self._signing_key.public_key():
-            raise BadKeyError(
-                f"auth: public and private keys don't match: {pub_key} and {priv_key}"
-            )
+            signing, verifying = _load_key_pair(algorithm, priv_key, pub_key)
+        self._signing_key = None if signing is None else jwt.Key.load(signing, method)
+        self._verifying_key = jwt.Key.load(verifying, method)
 
     def sign(self, user: str, revision: int) -> str:
         """Issues a token. Raises VERIFY_ONLY_KEY if only the public key is configured."""
@@ -93,6 +85,17 @@ def signed_tokens(config: LoginConfig) -> SignedTokens | None:
         priv_key=options.get("priv-key", ""),
         pub_key=options.get("pub-key", ""),
     )
+
+
+def _load_key_pair(algorithm: Any, priv_key: str, pub_key: str) -> tuple[Any, Any]:
+    """Returns the private key, or None if there is none, and the public key."""
+    private = _load_key(algorithm, priv_key, "PRIVATE KEY") if priv_key else None
+    if private is not None and not pub_key:
+        return private, private.public_key()
+    public = _load_key(algorithm, pub_key, "PUBLIC KEY", "CERTIFICATE")
+    if private is not None and public != private.public_key():
+        raise BadKeyError(f"auth: public and private keys don't match: {pub_key} and {priv_key}")
+    return private, public
 
 
 def _load_key(algorithm: Any, path: str, *kinds: str) -> Any:

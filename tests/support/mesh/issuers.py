@@ -48,7 +48,7 @@ class Issuer(LoopbackServer):
 
     def token(self, subject: str = "alice", **claims: Any) -> str:
         payload = {"iss": self.name, "sub": subject, "exp": int(time.time()) + 3_600, **claims}
-        return jwt.encode(payload, self._key, "ES256", headers={"kid": self._kid})
+        return jwt.encode(payload, jwt.Key.load(self._key, "ES256"), "ES256", {"kid": self._kid})
 
     def bearer(self, subject: str = "alice", **claims: Any) -> dict[str, str]:
         """Returns request headers with a new token."""

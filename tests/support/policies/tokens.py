@@ -31,7 +31,7 @@ def _encode(token: Token) -> str:
         return "not-a-token"
     signer = "forger" if token.defect == "forged" else token.claims["iss"]
     claims = {"exp": 4_100_000_000, **token.claims, **_TIMES.get(token.defect, {})}
-    return jwt.encode(claims, _secret(signer), "HS256")
+    return jwt.encode(claims, jwt.Key.load(_secret(signer), "HS256"), "HS256")
 
 
 def on_the_wire(request: Request) -> tuple[str, dict[str, str]]:
