@@ -168,7 +168,8 @@ class GatewaySetup:
 
     def token(self, **claims: Any) -> str:
         payload = {"iss": "https://login.example.com", "sub": "ann", **claims}
-        return f"Bearer {jwt.encode(payload, self._key, 'ES256', {'kid': 'one'})}"
+        key = jwt.Key.load(self._key, "ES256")
+        return f"Bearer {jwt.encode(payload, key, 'ES256', {'kid': 'one'})}"
 
     def secure(
         self, host: str, *, sni: str = "", with_client_certificate: bool = False

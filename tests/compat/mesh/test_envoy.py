@@ -169,7 +169,8 @@ class SidecarSetup:
     def token(self, issuer: str = "https://login.example.com", **claims: Any) -> str:
         """Returns an `Authorization` header value with a signed JWT."""
         payload = {"iss": issuer, "sub": "ann", **claims}
-        return f"Bearer {jwt.encode(payload, self._key, 'ES256', {'kid': 'one'})}"
+        key = jwt.Key.load(self._key, "ES256")
+        return f"Bearer {jwt.encode(payload, key, 'ES256', {'kid': 'one'})}"
 
     def requests(self) -> int:
         """Returns the total number of requests that the backends received."""

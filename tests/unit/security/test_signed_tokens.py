@@ -80,7 +80,7 @@ def test_required_claims_are_validated(tmp_path: Path) -> None:
     now = int(time.time())
 
     def token(method: str = "HS256", **claims: Any) -> str:
-        return jwt.encode(claims, b"s" * 64, algorithm=method)
+        return jwt.encode(claims, jwt.Key.load(b"s" * 64, method), algorithm=method)
 
     good = tokens.read(token(username="al", revision=3, iat=now + 99))
     assert good.expires_s == float("inf")
