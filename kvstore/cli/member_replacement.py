@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, describe_error
 from kvstore.client import ConnectError, DeadlineError, TlsError, UnavailableError, operations
-from kvstore.errors import MEMBER_NOT_FOUND, EtcdError
+from kvstore.errors import EtcdError
 from kvstore.server.urls import BadUrlError, check_advertised
 
 _RETRY_TIMEOUT_S: Final = 15.0
@@ -239,5 +239,4 @@ def _run_steps(session: Session, spec: ReplacementSpec) -> Replacement:
 
 def _is_transient(error: Any) -> bool:
     """Returns whether the error is worth retrying."""
-    # Older versions fail an add with "member not found" if the generated ID was used before.
-    return error.retryable or not error.outcome_known or error == MEMBER_NOT_FOUND
+    return error.retryable or not error.outcome_known

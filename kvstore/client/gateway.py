@@ -64,11 +64,7 @@ def set_plan(
         services=services,
         quotas=[pb.ServiceQuota(service=name, **calls) for name, calls in quotas.items()],
     )
-    # Older members would ignore these fields and allow too many requests, so use a method that they
-    # do not implement.
-    is_newer = per_hour or per_month or quotas
-    request = pb.PutPlanRequest(plan=plan) if is_newer else pb.SetPlanRequest(plan=plan)
-    return Unary.of(request, Effect.REPEATABLE, as_is, timeout)
+    return Unary.of(pb.PutPlanRequest(plan=plan), Effect.REPEATABLE, as_is, timeout)
 
 
 def plans(*, timeout: float | None = None) -> Unary[Any]:

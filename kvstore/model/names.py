@@ -67,7 +67,7 @@ NAMESPACES_PREFIX: Final = b"/kvstore/namespaces/"
 CHECKERS_PREFIX: Final = b"/kvstore/checkers/"
 TLS_CHECKERS_PREFIX: Final = b"/kvstore/tls-checkers/"
 EXTENDED_CHECKERS_PREFIX: Final = b"/kvstore/extended-checkers/"
-"""Members of older versions lack this key, or both this key and the previous one."""
+"""Members of 1.1.0 assign some checks only to members that have this key and the previous one."""
 MESH_PREFIX: Final = b"/kvstore/mesh/"
 ADDRESSES_PREFIX: Final = b"/kvstore/addresses/"
 CONSUL_CATALOG_PREFIX: Final = b"/kvstore/consul/catalog/"
@@ -216,12 +216,12 @@ def checker_key(member_id: int, prefix: bytes = CHECKERS_PREFIX) -> bytes:
     return prefix + f"{member_id:x}".encode()
 
 
-def checker_of_key(key: bytes, prefix: bytes = CHECKERS_PREFIX) -> int:
+def checker_of_key(key: bytes) -> int:
     """Returns the member ID in a key under which a member announces that it runs health checks.
 
     Raises `ValidationError`.
     """
-    (text,) = _parts(key, prefix) if key.count(b"/") == 3 else ("",)
+    (text,) = _parts(key, CHECKERS_PREFIX) if key.count(b"/") == 3 else ("",)
     if not re.fullmatch(r"[0-9a-f]{1,16}", text):
         raise ValidationError(f"key {key!r:.200} does not contain a member ID")
     return int(text, 16)

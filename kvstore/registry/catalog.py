@@ -59,14 +59,9 @@ __all__ = ("Catalog", "CatalogEntry", "Delta", "SelfPreservationRecord", "Servic
 
 _LOG = logging.getLogger(__name__)
 _ROOT: Final = b"/kvstore/"
-_CHECKER_PREFIXES: Final = (
-    names.CHECKERS_PREFIX,
-    names.TLS_CHECKERS_PREFIX,
-    names.EXTENDED_CHECKERS_PREFIX,
-)
 _PREFIXES: Final = (
     *(names.SERVICES_PREFIX, names.SETTINGS_PREFIX, names.SELF_PRESERVATION_PREFIX),
-    *_CHECKER_PREFIXES,
+    names.CHECKERS_PREFIX,
     names.NAMESPACES_PREFIX,
 )
 _ROOT_END: Final = b"/kvstore0"
@@ -205,17 +200,7 @@ class Catalog:
     def checkers(self) -> frozenset[int]:
         """The members that run agentless checks. All members see the same set at the same
         revision."""
-        return self._content.checkers[names.CHECKERS_PREFIX]
-
-    @property
-    def tls_checkers(self) -> frozenset[int]:
-        """The subset of `checkers` that supports TLS settings. Older members do not."""
-        return self._content.checkers[names.TLS_CHECKERS_PREFIX]
-
-    @property
-    def extended_checkers(self) -> frozenset[int]:
-        """The subset of `tls_checkers` that supports extended checks (see `is_extended`)."""
-        return self._content.checkers[names.EXTENDED_CHECKERS_PREFIX]
+        return self._content.checkers
 
     def table(self, prefix: bytes) -> KeyTable:
         """Returns the table of a prefix, which is empty if no extension declares it. A reload
@@ -430,8 +415,7 @@ class _Content:
         self.namespaces: set[str] = set()
         self.settings: dict[ServiceName, SelfPreservationSettings] = {}
         self.self_preservation: dict[ServiceName, SelfPreservationRecord] = {}
-        self.checkers: dict[bytes, frozenset[int]] = dict.fromkeys(_CHECKER_PREFIXES, frozenset())
-        """The members that have a key under each prefix."""
+        self.checkers: frozenset[int] = frozenset()
         self.tables: dict[bytes, KeyTable] = {spec.prefix: KeyTable(spec) for spec in specs}
         self.invalid_keys: dict[bytes, str] = {}
 
@@ -458,7 +442,7 @@ class _Content:
                 )
             elif key.startswith(names.NAMESPACES_PREFIX):
                 self._namespace(names.namespace_of_key(key), kv)
-            elif key.startswith(_CHECKER_PREFIXES):
+            elif key.startswith(names.CHECKERS_PREFIX):
                 self._checker(key, kv)
             else:
                 for table in self.tables.values():
@@ -529,9 +513,8 @@ class _Content:
         )
 
     def _checker(self, key: bytes, kv: Any) -> None:
-        prefix = next(each for each in _CHECKER_PREFIXES if key.startswith(each))
-        member, members = names.checker_of_key(key, prefix), self.checkers[prefix]
-        self.checkers[prefix] = members - {member} if kv is None else members | {member}
+        member = names.checker_of_key(key)
+        self.checkers = self.checkers - {member} if kv is None else self.checkers | {member}
 
     def _namespace(self, namespace: str, kv: Any) -> None:
         (self.namespaces.discard if kv is None else self.namespaces.add)(namespace)

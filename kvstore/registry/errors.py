@@ -19,16 +19,6 @@ NO_CHECKERS = EtcdError(
     "registry: the instance has checks, but no member runs checks; start members with "
     "--enable-agentless-checks, or use an agent to check it",
 )
-NO_EXTENDED_CHECKERS = EtcdError(
-    Code.FAILED_PRECONDITION,
-    "registry: a check has a body, a warning threshold, a port without a host or an interval above "
-    "1 h, which no member that runs checks supports; upgrade those members first",
-)
-NO_TLS_CHECKERS = EtcdError(
-    Code.FAILED_PRECONDITION,
-    "registry: a check has TLS settings, which no member that runs checks supports; upgrade those "
-    "members first",
-)
 BATCH_REJECTED = EtcdError(
     Code.ABORTED, "registry: the store rejected the change; nothing was changed, try again"
 )

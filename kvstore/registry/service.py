@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.errors import NO_SPACE, Code, EtcdError
 from kvstore.model.checks.addresses import BadAddressError, default_instance_id, split_address
-from kvstore.model.checks.spec import Check, is_extended, sets_tls
 from kvstore.model.instances import Instance, Status, check, check_length, encode, ports_in_order
 from kvstore.model.limits import DEFAULT_TTL_S, REASON_CHARS_MAX
 from kvstore.model.names import (
@@ -42,8 +41,6 @@ from kvstore.registry.catalog import Catalog, CatalogEntry, SelfPreservationReco
 from kvstore.registry.changes import InstanceUpdate, Writer
 from kvstore.registry.errors import (
     NO_CHECKERS,
-    NO_EXTENDED_CHECKERS,
-    NO_TLS_CHECKERS,
     no_namespace,
     outdated_copy,
 )
@@ -198,12 +195,12 @@ class RegistryService:
             permit_key(self.node, instance_key(name))
             return await self.writes.run((instance_key(name),), attempt)
 
-    async def _require_checkers(self, checks: Sequence[Check]) -> None:
-        """Raises if no member would run these checks, in which case the instance would expire."""
-        if not capable_members(self.catalog, checks):
+    async def _require_checkers(self) -> None:
+        """Raises if no member runs checks, in which case an instance with checks would expire."""
+        if not self.catalog.checkers:
             await self._writer.catch_up()
-        if not capable_members(self.catalog, checks):
-            raise unsupported_error(self.catalog, checks)
+        if not self.catalog.checkers:
+            raise NO_CHECKERS
 
     async def _try_to_register(
         self, requested: Instance, owner: Owner | None, caught_up: bool, only_at: int | None
@@ -211,7 +208,7 @@ class RegistryService:
         """Makes one attempt."""
         await self._require_declared_namespace(requested.namespace)
         if requested.checks:
-            await self._require_checkers(requested.checks)
+            await self._require_checkers()
             key = await self.node.users.check_key()
             requested = encrypt_checks(decrypt_checks(requested, key), key)
         await self.catalog.wait_in_sync()
@@ -720,21 +717,3 @@ def end_write(service: ServiceName, record: SelfPreservationRecord, *, confirm: 
 
 def _json(data: Mapping[str, Any]) -> bytes:
     return json.dumps(data, sort_keys=True, separators=(",", ":")).encode()
-
-
-# ---- check support ------------------------------------------------------------------------------
-# Determines which members can run an instance's checks in a mixed-version cluster.
-
-
-def capable_members(catalog: Catalog, checks: Sequence[Check]) -> frozenset[int]:
-    """Returns the members that run checks and support all settings of these."""
-    if any(map(is_extended, checks)):
-        return catalog.extended_checkers
-    return catalog.tls_checkers if any(map(sets_tls, checks)) else catalog.checkers
-
-
-def unsupported_error(catalog: Catalog, checks: Sequence[Check]) -> EtcdError:
-    """Returns the error that explains why `capable_members` is empty."""
-    if not catalog.checkers:
-        return NO_CHECKERS
-    return NO_EXTENDED_CHECKERS if any(map(is_extended, checks)) else NO_TLS_CHECKERS

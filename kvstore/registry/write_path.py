@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 
 _PRIORITY: Final = "write_priority"
-"""The request is [keys, seconds]. Older members reject the method."""
+"""The request is [keys, seconds]."""
 
 
 class ConflictError(Exception):

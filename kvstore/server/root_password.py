@@ -57,9 +57,7 @@ async def enable_authentication(node: Node, password: str, bcrypt_cost: int) -> 
 
 
 async def _enable(node: Node, hashed: str) -> None:
-    """Unlike `auth enable`, this needs only a quorum, because the other members may not start
-    before this one is ready. Every release supports the feature."""
-    await node.maintenance.features.demand(AUTH, assumed=tuple(node.machine.members))
+    await node.maintenance.features.demand(AUTH)
 
     async def change(kind: AuthChange, request: Message) -> None:
         # Without a principal, the change is rejected if authentication has been enabled meanwhile.

@@ -21,7 +21,6 @@ from kvstore.client.registry import Check, Health, Selection, Settings, TcpCheck
 from kvstore.pb import rpc_pb2
 from tests.contract.drivers import DeniedError, Driver, RequestError, each_driver, new_name
 from tests.contract.members import Member, single_member
-from tests.support import commits
 from tests.support.builds import environment
 from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
@@ -31,7 +30,6 @@ from tests.support.traffic import settled_hashes
 
 pytestmark = pytest.mark.process
 
-_WITHOUT_RESERVE = "96ce8cac"
 _DATA_CENTER = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
 _MIB = 1024**2
 
@@ -225,41 +223,19 @@ def test_the_reserve_is_bounded(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_reserve_waits_for_an_old_member(tmp_path: Path) -> None:
-    old = {"PYTHONPATH": str(commits.require(_WITHOUT_RESERVE, tmp_path / "old"))}
+def test_the_reserve_is_enabled_while_a_member_is_down(tmp_path: Path) -> None:
     cluster = make_cluster(tmp_path, size=3)
     first, _, last = cluster.servers
-    last.variables = old
     with cluster, Client(first.endpoint) as client:
+        assert last.stop() == 0
         client.registry.register("payment", port=8080, ttl=300).release()
         _raise_nospace(first)
-        with pytest.raises(NoSpaceError):
-            client.registry.drain("payment")
-        until(lambda: f"member {last.name} does not report it" in first.log())
-        assert len(set(settled_hashes(cluster))) == 1
-
-        assert last.stop() == 0
-        last.variables = {}
-        last.start(wait=False)
-
-        def drained() -> bool:
-            try:
-                client.registry.drain("payment")
-            except NoSpaceError:
-                return False
-            return True
-
-        until(drained)
+        client.registry.drain("payment")
         assert not _routable(client, "payment")
-        # A member reports its features to its peers before it opens its client port.
+
+        last.start(wait=False)
         until(lambda: _http(last.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
         assert len(set(settled_hashes(cluster))) == 1
-
-        assert last.stop() == 0
-        last.variables = old
-        last.start(wait=False)
-        assert last.wait() != 0
-        assert "a build newer than commit 96ce8cac" in last.log()
 
 
 @pytest.mark.slow

@@ -228,12 +228,12 @@ def test_never_full_and_never_slower(tmp_path: Path, quota: int, total: int, abs
 
 
 def test_with_a_member_of_the_previous_release(tmp_path: Path) -> None:
-    """The service history is trimmed only once that member has been upgraded."""
+    """The service history is trimmed under either version as the leader."""
     quota = 16 * MIB
     cluster, _ = with_every_api(tmp_path, quota)
     old = cluster.servers[2]
-    old.variables = {"PYTHONPATH": str(commits.require("631d81da", tmp_path / "old"))}
-    old.extra = ("--auto-compaction-quota-percent=50",)  # Its quota counts the file.
+    old.variables = {"PYTHONPATH": str(commits.require(commits.PREVIOUS_RELEASE, tmp_path / "old"))}
+    old.extra = ("--auto-compaction-quota-percent=50",)  # It rejects the new default.
 
     def flap(count: int) -> None:
         for number in range(count):
@@ -249,15 +249,15 @@ def test_with_a_member_of_the_previous_release(tmp_path: Path) -> None:
             time.sleep(2)
         catch_up(cluster)
         assert_healthy(cluster, client)
-        assert not is_enabled()
+        until(is_enabled, "the feature", 30)
         assert old.stop() == 0
         old.variables = {}
         old.start()
-        until(is_enabled, "the feature", 30)
         flap(3 * quota // 7_000)
         catch_up(cluster)
         assert_healthy(cluster, client)
         assert old.stop() == 0
         old.variables = {"PYTHONPATH": str(tmp_path / "old")}
-        assert old.start(wait=False).wait(30) == 3
-        assert "requires kvstore 1.1.0" in old.log()
+        old.start()
+        catch_up(cluster)
+        assert_healthy(cluster, client)

@@ -1,9 +1,17 @@
-"""Data directories written by released versions, and the data that clients must read from them.
+"""Samples of the data that earlier versions have written, which every later version must read.
 
-`format-N/` has the `*.tar.xz` archives of a stopped member and a killed member, each with its
-expected contents in a text file of the same name. `make.py` creates these files. `contents.py`
-populates a member and dumps its contents.
+`KIND-COMMIT.tar.xz` was written by the code of that commit. `make.py` creates and describes most
+kinds, and `contents.py` populates a member and dumps its contents. Add samples for each release,
+and never change or delete one. The others are:
 
-`secured-631d81da.tar.gz` has a killed member and a backup of version 1.0.0, with authentication,
-Consul ACLs and ZooKeeper's SASL users.
+- `bumped-a012ac6f.tar.xz`: a restore of an etcd backup whose revision was bumped twice, before and
+  after the first start, at which that version failed.
+- `secured-631d81da.tar.gz`: a killed member and a backup of version 1.0.0, with authentication,
+  Consul ACLs and ZooKeeper's SASL users.
+- `data-ee2d8c3c.tar.gz`: a stopped and a killed member of version 1.1.0, with users, instances, a
+  mesh resource and a usage plan, and the output of commands that read them.
 """
+
+from pathlib import Path
+
+DIRECTORY = Path(__file__).parent

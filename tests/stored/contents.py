@@ -1,17 +1,19 @@
 """Populates a member with sample data and dumps its contents as text.
 
 An old version writes the data once, and every later version must read it. Both steps use only
-gRPC, so they work with any version.
+the APIs, so they work with any version.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import socket
 import time
 from collections.abc import Iterator
 from typing import Any
+from urllib.request import Request, urlopen
 
 import grpc
 from google.protobuf.json_format import MessageToJson
@@ -21,6 +23,8 @@ from kvstore.client.registry import Instance, Settings, Status
 from kvstore.pb import registry_pb2, rpc_pb2
 from tests.support.rpc import Rpc
 from tests.support.servers import Server
+from tests.support.zookeeper import frames
+from tests.support.zookeeper.raw import RawZooKeeper
 
 LEASES = {0x101: 900_000_000, 0x102: 8_000_000_000, 0x103: 500_000_000}
 """TTLs by lease ID. They last decades, because leases age while a member runs."""
@@ -110,6 +114,22 @@ def start(server: Server) -> None:
             return
         time.sleep(0.05)
     raise RuntimeError(f"{server.name} did not start serving:\n{server.log()[-4000:]}")
+
+
+def consul_call(port: int, method: str, path: str, body: Any = None) -> bytes:
+    """Sends a request to Consul's API, and returns the body of its successful response."""
+    data = json.dumps(body).encode() if isinstance(body, dict) else body
+    with urlopen(Request(f"http://127.0.0.1:{port}/v1/{path}", data, method=method)) as response:
+        return response.read()
+
+
+def znodes(client: RawZooKeeper) -> str:
+    """Dumps the data and status of each child of ZooKeeper's node `/app`, or the error code."""
+    lines = []
+    for name in sorted(client.call(frames.get_children("/app")).texts()):
+        reply = client.call(frames.get_data(f"/app/{name}"))
+        lines.append(f"{name}: {reply.error or (reply.buffer(), tuple(reply.stat()))}\n")
+    return "".join(lines)
 
 
 def read(endpoint: str) -> str:

@@ -14,25 +14,10 @@ import pytest
 from tests.support.builds import ROOT
 from tests.support.preloading.fork_server import fork_server
 
-__all__ = (
-    "BEFORE_BOOTSTRAP_CHECK",
-    "FORMAT_1",
-    "RELEASE_1_1",
-    "in_history",
-    "preloaded",
-    "require",
-    "sources",
-)
+__all__ = ("PREVIOUS_RELEASE", "in_history", "preloaded", "require", "sources")
 
-FORMAT_1 = "d7415ccdad91adcd39d1204b6bdcc70886c5d1fc"
-"""The version whose data and members every later version must be compatible with."""
-
-RELEASE_1_1 = "ee2d8c3c"
-"""The release from which the changelog's upgrade steps start."""
-
-BEFORE_BOOTSTRAP_CHECK = "610a8519add923cb159f4808abf82fbfeb95fad5"
-"""A version whose initial members bootstrap after half a second without a peer response, and do not
-respond to peers until then."""
+PREVIOUS_RELEASE = "ee2d8c3c"
+"""Version 1.1.0, from which a rolling upgrade and the changelog's upgrade steps start."""
 
 
 def require(commit: str, target: Path, *, to_run: bool = True) -> Path:
@@ -61,7 +46,7 @@ def in_history(commit: str) -> Iterator[None]:
 def preloaded(commit: str, target: Path) -> Iterator[dict[str, str]]:
     """Yields the variables with which a server runs the commit, and imports its code only once."""
     variables = {"PYTHONPATH": str(require(commit, target, to_run=False))}
-    with fork_server("kvstore.cli.main", "kvstore.cli.main", "kvstore.daemon", **variables):
+    with fork_server("kvstore.cli.main", "kvstore.cli.main", "kvstore.server.daemon", **variables):
         yield variables
 
 
@@ -74,6 +59,6 @@ def sources(commit: str, target: Path, *, to_run: bool = True) -> Path:
     if not to_run:
         return target
     # Compile the bytecode once instead of in every server that starts concurrently.
-    importing = [sys.executable, "-c", "import kvstore.cli.main, kvstore.daemon"]
+    importing = [sys.executable, "-c", "import kvstore.cli.main, kvstore.server.daemon"]
     subprocess.run(importing, env={**os.environ, "PYTHONPATH": str(target)}, check=True, cwd=target)
     return target

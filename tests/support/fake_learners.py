@@ -13,8 +13,11 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
+import msgpack
+
 from kvstore.base.metrics import Metrics
 from kvstore.errors import Code
+from kvstore.store.node.peer_rpc import FEATURES
 from kvstore.store.node.replication.learner_relay import source_of
 from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.dialer import Dialer
@@ -22,6 +25,7 @@ from kvstore.store.peers.limits import FRAME_BYTES_MAX
 from kvstore.store.peers.link import Link
 from kvstore.store.peers.window import Acknowledger
 from kvstore.store.peers.wire import FrameKind, MessageFrames, Purpose, frame, read_hello
+from kvstore.store.statemachine.features import BASELINE
 from raft.messages import AppendReply, HeartbeatReply, Message
 from tests.support.joining import change_members
 
@@ -78,6 +82,7 @@ class QuickLearner:
                 dialer=dialer,
                 metrics=_METRICS,
                 random=lambda: 0.5,
+                on_connected=lambda _link: None,
                 on_unreachable=lambda _peer: None,
             )
 
@@ -133,6 +138,8 @@ class _InboundConnection(FramedConnection):
                 learner.take(packed)
         elif kind == FrameKind.PING:
             self.write(frame(FrameKind.PONG, fields[0]))
+        elif kind == FrameKind.CALL and fields[1] == FEATURES:
+            self.write(frame(FrameKind.REPLY, fields[0], msgpack.packb([True, list(BASELINE)])))
         elif kind == FrameKind.CALL:
             self.write(frame(FrameKind.FAILURE, fields[0], int(Code.UNIMPLEMENTED), ""))
         elif kind == FrameKind.HELLO:

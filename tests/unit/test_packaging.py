@@ -54,9 +54,9 @@ def test_build_dependencies_are_pinned(backend: ModuleType) -> None:
     assert f"{setuptools} " in (ROOT / "requirements-dev.lock").read_text()
 
 
-@pytest.mark.parametrize("commit", ["d7415cc", "610a8519", "96ce8cac", "a012ac6f", "631d81da"])
-def test_dependencies_of_earlier_versions_are_locked(commit: str) -> None:
-    """The upgrade tests run those versions in the development environment."""
+def test_dependencies_of_the_previous_release_are_locked() -> None:
+    """The upgrade tests run that version in the development environment."""
+    commit = commits.PREVIOUS_RELEASE
     command = ["git", "show", f"{commit}:pyproject.toml"]
     with commits.in_history(commit):
         shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)

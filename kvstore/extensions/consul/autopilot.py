@@ -7,13 +7,12 @@ from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
-from kvstore.errors import EtcdError, detach
 from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog.nodes import node_id
 from kvstore.extensions.consul.cluster import CONSUL_VERSION, Server, servers_of
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult
-from kvstore.frontends.grpc.interface import APPLIED_METHOD, RaftPosition, fetch_position
+from kvstore.frontends.grpc.interface import RaftPosition, fetch_position
 from kvstore.frontends.http.interface import ServerContext
 from kvstore.model.interface import rfc3339
 from kvstore.store.statemachine.auth.acl import Access
@@ -21,7 +20,6 @@ from kvstore.store.statemachine.auth.acl import Access
 _TRAILING_ENTRIES_MAX: Final = 250
 """A member that lacks more committed entries is unhealthy. This is Consul's default."""
 _UNKNOWN: Final = RaftPosition(0, 0, 0, 0, 0, 0)
-_APPLIED_TIMEOUT_S: Final = 1.0
 
 
 class AutopilotEndpoints:
@@ -53,7 +51,7 @@ class AutopilotEndpoints:
     ) -> dict[str, Any]:
         position = await fetch_position(self._node, server.id) if server.alive else None
         if position is None:
-            healthy = bool(leader_id) and server.alive and await self._is_caught_up(server)
+            healthy = False
         else:
             reference = leader or position
             healthy = (
@@ -79,18 +77,6 @@ class AutopilotEndpoints:
             "Voter": server.voter,
             "StableSince": rfc3339(self._since[server.id][1]),
         }
-
-    async def _is_caught_up(self, server: Server) -> bool:
-        """Checks a member that is too old to report its position, as during a rolling upgrade."""
-        node = self._node
-        try:
-            applied = await node.peer_rpc.call(
-                server.id, APPLIED_METHOD, node.revision, _APPLIED_TIMEOUT_S
-            )
-        except EtcdError as error:
-            detach(error)
-            return False
-        return applied is True
 
 
 def _failure_tolerance(rows: Sequence[dict[str, Any]]) -> int:

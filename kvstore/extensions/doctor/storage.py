@@ -30,8 +30,7 @@ _DELETE: Final = "Delete keys (see the `prefixes` check), or raise --quota-backe
 def _history_percent(member: MemberObservation) -> int:
     """Returns the setting of compaction by size. If it is not 0, the quota counts bytes in use."""
     flags = member.flags or {}
-    # Version 1.0.0, which lacks --auto-defrag, always counts the size of the file.
-    return int(flags.get("auto-compaction-quota-percent", 0)) if "auto-defrag" in flags else 0
+    return int(flags.get("auto-compaction-quota-percent", 0))
 
 
 def disks(cluster: ClusterObservation) -> Findings:

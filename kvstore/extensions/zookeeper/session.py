@@ -264,9 +264,8 @@ class Session(Pipeline):
     async def _handshake(self, request: ConnectRequest) -> None:
         settings, node, tree = self._host.settings, self._node, self._tree
         subject = self.client.certificate_name
-        if subject and not await self._add_identity(Identity("x509", subject)):
-            self.close("authentication failed")
-            return
+        if subject:
+            await self._add_identity(Identity("x509", subject))
         timeout_ms = min(max(request.timeout_ms, settings.min_timeout_ms), settings.max_timeout_ms)
         if request.session_id:
             record = await self._find_session(request)
@@ -633,12 +632,11 @@ class Session(Pipeline):
     async def _negotiate(
         self, writes: list[Request], operations: Sequence[Operation], is_gated: bool
     ) -> None:
-        """Enables the `sasl` and `x509` schemes before writes that need them. If that fails, the
-        writes have the results that they have in older versions."""
+        """Enables the `sasl` and `x509` schemes before writes that need them."""
         if not is_gated:
             is_gated = await self._tree.scan(partial(_has_x509_acl, operations))
-        if is_gated and (problem := await self._tree.enable_security()):
-            self.client.warn(f"ACL schemes sasl and x509 are not available yet: {problem}")
+        if is_gated:
+            await self._tree.enable_security()
         self._run(self._propose(writes))
 
     def _propose(self, writes: list[Request]) -> Job[None]:
@@ -756,7 +754,8 @@ class Session(Pipeline):
         fits = len(credentials) <= MAX_CREDENTIAL_BYTES and len(self.identities) < MAX_IDENTITIES
         if scheme == "digest" and fits:
             # The transport verifies a login before it passes on the next request of another type.
-            accepted = await self._add_identity(Identity(scheme, digest_id(credentials)))
+            await self._add_identity(Identity(scheme, digest_id(credentials)))
+            accepted = True
 
         def finish() -> None:
             if accepted:
@@ -774,8 +773,8 @@ class Session(Pipeline):
             response = sasl.respond(token)
         except SaslError as error:
             self.client.warn(str(error))
-        if response and sasl.complete and not await self._add_identity(Identity("sasl", sasl.user)):
-            response = None
+        if response and sasl.complete:
+            await self._add_identity(Identity("sasl", sasl.user))
 
         def finish() -> None:
             if response is None:
@@ -791,18 +790,15 @@ class Session(Pipeline):
 
         self._complete(finish)
 
-    async def _add_identity(self, identity: Identity) -> bool:
-        """Adds a verified identity. Returns false if not all members support it."""
+    async def _add_identity(self, identity: Identity) -> None:
+        """Adds a verified identity."""
         settings, added = self._host.settings, [identity]
         if identity in settings.super_users:
             added.append(Identity("super", identity.id if identity.scheme == "x509" else ""))
-        is_gated = identity.scheme == "sasl" or identity in settings.super_users
-        if is_gated and (problem := await self._tree.enable_security()):
-            self.client.warn(f"cannot accept SASL or super users yet: {problem}")
-            return False
+        if identity.scheme == "sasl" or identity in settings.super_users:
+            await self._tree.enable_security()
         self.identities += [each for each in added if each not in self.identities]
         self._admitted = self._admitted or identity.scheme in settings.required_schemes
-        return True
 
     def _fail_auth(self, code: int, body: bytes = b"") -> None:
         self._respond(code, body, 0)

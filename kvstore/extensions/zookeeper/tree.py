@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Final
 
 from kvstore.base.async_interface import TaskSet, cancel_and_wait
-from kvstore.errors import NO_SPACE, Code, EtcdError, detach
+from kvstore.errors import NO_SPACE, EtcdError, detach
 from kvstore.store.node.interface import Node
 from kvstore.store.statemachine import (
     MEMBER,
@@ -56,10 +56,6 @@ _RETRY_S: Final = 0.5
 _WARNING_INTERVAL_S: Final = 30.0
 _STARTUP_GRACE_S: Final = 3.0
 """The time for which the other members may still be starting, and no warning is logged."""
-_QUERY_TIMEOUT_S: Final = 2.0
-_QUERYING_SHARE: Final = 10
-"""A failed negotiation is not retried for this many times as long as it took, so that an
-unresponsive member does not delay every write."""
 
 Subscriber = Callable[[Sequence[NodeEvent] | None], None]
 """Receives events in order, or None if some were lost to a compaction. It is called in the middle
@@ -92,8 +88,6 @@ class Tree:
         series of them cannot starve the sessions."""
         self._replay_credit = 0
         """The changes that the replay may publish without yielding, in addition to its slice."""
-        self._security_error = ""
-        self._security_retry_at = float("-inf")
 
     def start(self, *, with_security: bool = False) -> None:
         """Starts publishing changes, and enables the features in the background."""
@@ -109,7 +103,7 @@ class Tree:
 
     @property
     def enabled(self) -> bool:
-        """Whether all members support the tree, so that it can be written."""
+        """Whether the cluster has enabled the tree, so that it can be written."""
         return ZOOKEEPER in self.node.machine.features
 
     async def ready(self) -> None:
@@ -118,27 +112,18 @@ class Tree:
 
     @property
     def security_enabled(self) -> bool:
-        """Whether all members support the `sasl` and `x509` schemes and super users."""
+        """Whether the cluster has enabled the `sasl` and `x509` schemes and super users."""
         return ZOOKEEPER_SECURITY in self.node.machine.features
 
-    async def enable_security(self) -> str:
-        """Tries to make `security_enabled` true. Returns which member prevents that, or ""."""
-        if (began := self.node.clock()) >= self._security_retry_at:
-            try:
-                features = self.node.maintenance.features
-                await features.demand(ZOOKEEPER_SECURITY, _QUERY_TIMEOUT_S)
-            except EtcdError as error:
-                if error.code != Code.FAILED_PRECONDITION:
-                    raise
-                self._security_error = error.message
-                self._security_retry_at = began + _QUERYING_SHARE * (self.node.clock() - began)
-        return "" if self.security_enabled else self._security_error
+    async def enable_security(self) -> None:
+        """Makes `security_enabled` true. Raises EtcdError without a quorum."""
+        await self.node.maintenance.features.demand(ZOOKEEPER_SECURITY)
 
     async def _enable(self, with_security: bool) -> None:
         await self._await_feature(ZOOKEEPER, "ZooKeeper clients")
         self._enabled.set()
         if with_security:
-            # Not at the first login, when a member may be down.
+            # Not at the first login, which would then need a quorum.
             await self._await_feature(ZOOKEEPER_SECURITY, "ZooKeeper's SASL, x509 and super users")
 
     async def _await_feature(self, name: str, clients: str) -> None:
@@ -183,11 +168,10 @@ class Tree:
         self, operations: Sequence[Operation], session: int = 0, time_ms: int = 0
     ) -> Outcome:
         """Applies operations atomically, by default at the current time. Raises EtcdError if the
-        cluster cannot replicate them, or a member does not support their ACLs."""
+        cluster cannot replicate them."""
         node = self.node
-        is_gated = any(entry.scheme in GATED_SCHEMES for entry in acl_of(operations))
-        if is_gated and (problem := await self.enable_security()):
-            raise EtcdError(Code.FAILED_PRECONDITION, problem)
+        if any(entry.scheme in GATED_SCHEMES for entry in acl_of(operations)):
+            await self.enable_security()
         cost = write_cost(operations)
         if cost and node.maintenance.over_quota(cost):
             raise NO_SPACE

@@ -29,7 +29,7 @@ from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.keys import AsyncKV, delete_op, exists, prefix_end, put_op, unchanged
 from kvstore.frontends.grpc.limits import LEADER_CHECKS, TAKE_BYTES, TAKE_MESSAGES
-from kvstore.frontends.grpc.member_barrier import APPLIED_METHOD, RESPONSE_TIMEOUT_S, MemberBarrier
+from kvstore.frontends.grpc.member_barrier import RESPONSE_TIMEOUT_S, MemberBarrier
 from kvstore.frontends.grpc.raft_position import fetch_position
 from kvstore.frontends.grpc.service import GrpcService, RpcHandler, message_types, rpc
 from kvstore.frontends.grpc.services.method_table import GrpcApi
@@ -39,7 +39,6 @@ from kvstore.frontends.grpc.validation import check_quota, put_cost
 from kvstore.store.node.results import RaftPosition
 
 __all__ = (
-    "APPLIED_METHOD",
     "AccessRule",
     "AsyncKV",
     "Authenticator",

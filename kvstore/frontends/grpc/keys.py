@@ -151,22 +151,19 @@ class AsyncKV:
                 return
             request.key = response.kvs[-1].key + b"\0"
 
-    def submit_undo(self, request: rpc_pb2.TxnRequest, is_first: rpc_pb2.Compare) -> None:
-        """Submits an idempotent transaction until it is applied. If `is_first` holds by then, or an
-        attempt fails, it is dropped if a member reports version 1.0.0 (see `services.queue`).
+    def submit_undo(self, request: rpc_pb2.TxnRequest) -> None:
+        """Submits an idempotent transaction until it is applied.
 
         Does not wait for the result, so it also works in a canceled task. It runs as the member,
         because the calling user may no longer exist.
         """
-        node = self._node
+        node, payload = self._node, serialize(request)
 
         def done(result: Response | None, _error: EtcdError | None) -> None:
-            if result is None or rpc_pb2.TxnResponse.FromString(result.body).succeeded:
-                _UNDOS.spawn(_undo_unless_old_member(node, serialize(request)))
+            if result is None:
+                _UNDOS.spawn(_retry_undo(node, payload))
 
-        undo = rpc_pb2.RequestOp(request_txn=request)
-        unless_first = rpc_pb2.TxnRequest(compare=[is_first], failure=[undo])
-        node.write(CommandKind.TXN, serialize(unless_first), done, MEMBER)
+        node.write(CommandKind.TXN, payload, done, MEMBER)
 
     async def session(self, lease_id: int) -> int:
         """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""
@@ -214,11 +211,10 @@ class AsyncKV:
             stream.close()
 
 
-async def _undo_unless_old_member(node: Node, payload: bytes) -> None:
+async def _retry_undo(node: Node, payload: bytes) -> None:
     while not node.stopped:
         try:
-            if not await node.maintenance.features.has_member_before_1_1():
-                await node.write_async(CommandKind.TXN, payload, MEMBER)
+            await node.write_async(CommandKind.TXN, payload, MEMBER)
             return
         except EtcdError as error:
             detach(error)

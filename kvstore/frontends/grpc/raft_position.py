@@ -25,7 +25,7 @@ def serve_position(node: Node) -> None:
 
 
 async def fetch_position(node: Node, member_id: int) -> RaftPosition | None:
-    """Returns a member's position, or None if it is unreachable or too old to report it."""
+    """Returns a member's position, or None if it does not respond."""
     response = await node.peer_rpc.try_call(member_id, _METHOD, None, _TIMEOUT_S)
     count = len(RaftPosition._fields)
     fields = response[:count] if isinstance(response, list) else []

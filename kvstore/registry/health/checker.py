@@ -12,10 +12,7 @@ Invariants:
    DOWN but does not remove it.
 3. Two members briefly checking the same instance is harmless, because writing a known result is a
    no-op. An unchecked instance is not, so each member re-evaluates the assignment on every change.
-4. Older members do not support TLS settings and do not see checks that have them. Such instances
-   are assigned among the members that do, which hold a second key. Extended checks work the same
-   way, with a third key.
-5. Any client that may register an instance can choose targets; see
+4. Any client that may register an instance can choose targets; see
    `kvstore.model.checks.target_policy`.
 """
 
@@ -59,7 +56,7 @@ from kvstore.registry.changes import InstanceUpdate
 from kvstore.registry.health.reserve import submit_health
 from kvstore.registry.health.secrets import decrypt_check, encrypt_checks, has_secrets
 from kvstore.registry.lifecycle import after_result
-from kvstore.registry.service import RegistryService, capable_members
+from kvstore.registry.service import RegistryService
 from kvstore.store.node.leases.calls import Renewal
 from kvstore.store.statemachine import ANY_REVISION, MEMBER, BatchAction, BatchItem
 
@@ -221,7 +218,7 @@ class HealthChecker:
         """New or changed instances that have not been processed yet."""
         self._needs_rescan = True
         """Whether a full rescan is needed."""
-        self._members: tuple[frozenset[int], ...] = (frozenset(),) * 3
+        self._members: frozenset[int] = frozenset()
         """The members that held each kind of checker key at the last assignment."""
         self._lease = 0
         """The lease of this member's checker keys, or 0 if they must be written."""
@@ -236,7 +233,7 @@ class HealthChecker:
 
     @property
     def _keys(self) -> list[bytes]:
-        """The keys that announce that this member runs checks, and which settings it supports."""
+        """The keys that announce that this member runs checks. Only 1.1.0 reads the last two."""
         prefixes = CHECKERS_PREFIX, TLS_CHECKERS_PREFIX, EXTENDED_CHECKERS_PREFIX
         return [checker_key(self._node.member_id, prefix) for prefix in prefixes]
 
@@ -310,8 +307,7 @@ class HealthChecker:
     async def _rebalance(self) -> None:
         """Starts and stops checks to match the current assignment, yielding to the event loop
         periodically."""
-        members, tls_members = self._catalog.checkers, self._catalog.tls_checkers
-        current = members, tls_members, self._catalog.extended_checkers
+        members = self._catalog.checkers
         if self._needs_rescan:
             self._needs_rescan = False
             self._pending.update(self._checked)
@@ -320,9 +316,9 @@ class HealthChecker:
                     if _HAS_CHECKS in entry.value:
                         self._pending[entry.name] = None
                 await asyncio.sleep(0)
-        if current != self._members:
+        if members != self._members:
             _LOG.info("members that run checks: %s", ", ".join(f"{m:x}" for m in sorted(members)))
-            self._members = current
+            self._members = members
             self._pending.update(self._checked)
         for number, name in enumerate(list(self._pending), 1):
             self._pending.pop(name, None)
@@ -350,8 +346,7 @@ class HealthChecker:
             self._mark_dirty(name)
 
     def _is_responsible(self, instance: Instance) -> bool:
-        members = capable_members(self._catalog, instance.checks)
-        return responsible(instance.name, members) == self._node.member_id
+        return responsible(instance.name, self._catalog.checkers) == self._node.member_id
 
     def _start_checks(self, assignment: _Assignment) -> None:
         self._assignments[assignment.name] = assignment

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kvstore.base.tasks import TaskSet
-from kvstore.errors import Code, EtcdError
+from kvstore.errors import EtcdError
 from kvstore.model.instances import MIRRORED, encode_stored
 from kvstore.model.names import InstanceName, ValidationError, instance_key
 from kvstore.registry.catalog import Catalog
@@ -116,8 +116,7 @@ class Heartbeats:
                 await self._catalog.catch_up()
                 return await renewals.extend(self._lease_of(name), permitted)
             except EtcdError as error:
-                if error.code is not Code.UNIMPLEMENTED:  # an older leader can only renew
-                    raise not_written(error) from None
+                raise not_written(error) from None
         ttls: list[int] = await awaited(lambda done: self.process((), (name,), done, permitted))
         return ttls[0] > 0
 

@@ -52,8 +52,6 @@ GROWTH_BYTES_MAX: Final = 2 * CHECK_OUTPUT_BYTES_MAX
 """How much a client's health change may add to a value: a check's output and a reason."""
 _CLIENT_PERCENT: Final = 75
 """The part of the reserve that client requests can use."""
-_QUERY_TIMEOUT_S: Final = 1.0
-"""An unreachable member must not delay the removals that wait behind a health change."""
 
 
 async def submit_health(
@@ -96,8 +94,11 @@ async def use_reserve(
         raise DISK_SPACE_LOW
     percent = 100 if principal is MEMBER else _CLIENT_PERCENT
     with node.maintenance.quota.reserving(batch_cost(items), percent):
-        if not await _enable(node):
-            raise NO_SPACE
+        try:
+            await node.maintenance.features.demand(HEALTH_RESERVE)
+        except EtcdError as error:
+            detach(error)
+            raise NO_SPACE from None  # The changes have not been proposed.
         settled = with_final_ttls(items, node.machine.config.min_lease_ttl_s)
         payload = batch_payload(node.wall_ms(), if_term, settled, final_ttls=True)
         return decode_batch_result(
@@ -126,17 +127,6 @@ async def put_in_reserve(
     if failure is BatchFailure.DENIED:
         raise PERMISSION_DENIED
     return response.revision if failure is BatchFailure.NONE else 0
-
-
-async def _enable(node: Node) -> bool:
-    """Enables the feature if every member supports it. Returns whether it is enabled."""
-    features = node.maintenance.features
-    try:
-        await features.demand(HEALTH_RESERVE, _QUERY_TIMEOUT_S)
-    except EtcdError as error:
-        detach(error)
-        features.warn_no_reserve(error.message)
-    return HEALTH_RESERVE in node.machine.features
 
 
 def is_health_change(catalog: Catalog, item: BatchItem) -> bool:

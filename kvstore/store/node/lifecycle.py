@@ -39,6 +39,7 @@ from kvstore.store.node.limits import (
 from kvstore.store.node.loop import MemberLoop
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.membership.peer_history import PeerHistoryCheck
+from kvstore.store.node.membership.peer_version import version_rejection
 from kvstore.store.node.peer_rpc import Handler, PeerRpcClient, serve_call
 from kvstore.store.node.threads import Report, Worker
 from kvstore.store.node.timing import Timing
@@ -249,6 +250,7 @@ class MemberRuntime:
             on_removed=self.removal_notified.set,
             join_status=lambda requester_id: self.join_status(requester_id),
             admits=lambda member_id, urls: self._peer_history.admits(member_id, urls),
+            version_rejection=lambda peer_id: version_rejection(self.peer_rpc, peer_id),
             repairing=lambda: self.repairing,
             incarnation=lambda: self.core.machine.incarnation,
             directory_id=opened.directory_id,

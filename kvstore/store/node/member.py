@@ -227,7 +227,7 @@ class MemberCore:
         if not self._admits(len(payload) if is_request else 0, done):
             return
         if kind == CommandKind.ZNODES and ZOOKEEPER not in self.machine.features:
-            done(None, ZOOKEEPER_DISABLED)  # An older member would stop at the entry.
+            done(None, ZOOKEEPER_DISABLED)
             return
         request_id = self.proposals.new_id()
         if principal is None or AUTH not in self.machine.features:

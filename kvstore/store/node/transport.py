@@ -90,6 +90,11 @@ class Cluster:
     """The requester's join status. None for `MEMBERS_QUERY`, and from the earliest versions."""
 
 
+async def accept_version(_peer_id: int) -> str:
+    """The default for `LocalMember.version_rejection`."""
+    return ""
+
+
 async def no_preparation(_meta: SnapshotMeta, _path: Path) -> None:
     """Does nothing, for a member that needs no snapshot preparation."""
 
@@ -126,6 +131,8 @@ class LocalMember:
     returns whether its transfer has ended."""
     admits: Callable[[int, Sequence[str]], bool] = lambda _member_id, _urls: True
     """Returns whether an unknown peer may connect, given its ID and peer URLs."""
+    version_rejection: Callable[[int], Awaitable[str]] = accept_version
+    """Queries a peer that has just been dialed. Returns the reason to reject it, or ""."""
     repairing: Callable[[], bool] = lambda: False
     """Returns whether a repair has taken the member list back, so that its URLs may be outdated."""
     incarnation: Callable[[], Incarnation] = lambda: NEVER_RESTORED

@@ -14,9 +14,6 @@ from kvstore.security.settings import SecureDialer
 REMOVED = "was removed from the cluster"
 """The suffix of a permanent rejection. All versions match on this exact text."""
 
-NO_SUCH_PURPOSE = "no connection serves the purpose"
-"""The prefix of the rejection from a member that is too old for a connection's purpose."""
-
 NOT_BOOTSTRAPPED = "this member has not begun yet"
 """The rejection from a member that is waiting to bootstrap. Peers match on this exact text."""
 

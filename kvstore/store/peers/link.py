@@ -2,7 +2,7 @@
 
 There are two connections. The main one carries small, urgent traffic: heartbeats, votes,
 acknowledgments and RPCs. The bulk one carries client writes, which may take as long as the link
-needs. With an older peer, everything uses the main connection.
+needs. While it cannot be established, everything uses the main connection.
 
 Messages are dropped while there is no connection or a queue is full. Raft retransmits them.
 """
@@ -21,7 +21,7 @@ from kvstore.base.metrics import Metrics
 from kvstore.base.tasks import cancel_and_wait, wait_event
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.store.node.membership.checks import cluster_id_of
-from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BOOTSTRAPPED, PeerRejectedError
+from kvstore.store.peers.address import NOT_BOOTSTRAPPED, PeerRejectedError
 from kvstore.store.peers.channel import Channel
 from kvstore.store.peers.dialer import Dialer
 from kvstore.store.peers.limits import (
@@ -53,6 +53,7 @@ class Link:
         dialer: Dialer,
         metrics: Metrics,
         random: Callable[[], float],
+        on_connected: Callable[[Link], object],
         on_unreachable: Callable[[int], None],
     ) -> None:
         """`random()` returns a number in [0, 1) for backoff jitter."""
@@ -60,9 +61,12 @@ class Link:
         self.urls = tuple(urls)
         self.connected_at: float | None = None
         """The loop time at which the handshake completed, or None while disconnected."""
+        self.rejection = ""
+        """The reason why no messages are exchanged with the peer until this connection ends."""
         self._url = self.urls[0]
         self._dialer = dialer
         self._random = random
+        self._on_connected = on_connected
         self._on_unreachable = on_unreachable
         self._loop = asyncio.get_running_loop()
         self._began = self._loop.time()
@@ -72,8 +76,6 @@ class Link:
         """The flow control window of the bulk connection."""
         self._shared = False
         """Whether bulk traffic uses the main connection because there is no bulk connection."""
-        self._bulk_attempted = asyncio.Event()
-        """Set once the bulk connection has been attempted, or the main one has closed."""
         self._urgent = Outbox()
         self._large = Outbox()
         self._overflowing = False
@@ -95,11 +97,9 @@ class Link:
         """The URL that is connected or being dialed."""
         return self._url if self._url in self.urls else self.urls[0]
 
-    async def window(self) -> Window | None:
-        """Returns a window for another connection, or None if the peer lacks flow control."""
-        if self._main is not None:
-            await self._bulk_attempted.wait()
-        return None if self._bulk is None else Window(self._window.min_rtt_s)
+    def window(self) -> Window:
+        """Returns a flow control window for another connection."""
+        return Window(self._window.min_rtt_s)
 
     # ---- sending ---------------------------------------------------------------------------
 
@@ -110,7 +110,7 @@ class Link:
         can work while the caller applies entries.
         """
         main = self._main
-        if main is None:
+        if main is None or self.rejection:
             self._drop(len(messages))
             return
         bulk = main if self._shared else self._bulk
@@ -265,10 +265,10 @@ class Link:
         self._logged_errors.clear()
         self._main = main
         self._shared = False
-        self._bulk_attempted.clear()
         self.connected_at = started = self._loop.time()
         _LOG.info("connected to member %x at %s", self.peer_id, url)
         main.watch()
+        self._on_connected(self)
         self._bulk_task = self._loop.create_task(self._keep_bulk(url))
         reason = "this member is stopping"
         try:
@@ -288,8 +288,8 @@ class Link:
         if self._bulk is not None:
             self._bulk.abort(reason)
             self._bulk = None
-        self._bulk_attempted.set()
         self.connected_at = None
+        self.rejection = ""
         self._failures.inc(self._urgent.clear() + self._large.clear())
         for waiting in self._calls.values():
             if not waiting.done():
@@ -308,7 +308,6 @@ class Link:
                 failure = error
             self._shared = failure is not None
             self._bulk = bulk if failure is None else None
-            self._bulk_attempted.set()
             reason = ""
             if failure is None:
                 bulk.watch()
@@ -320,10 +319,6 @@ class Link:
                 backoff_s = RECONNECT_MIN_S
             else:
                 self.flush()
-                if isinstance(failure, PeerRejectedError) and str(failure).startswith(
-                    NO_SUCH_PURPOSE
-                ):
-                    return
             await asyncio.sleep(backoff_s)
             # Log only after the delay: if the whole peer is down, this task is canceled by then.
             if failure is None:

@@ -11,7 +11,8 @@ at the address that it provides, and Raft decides which of its messages to accep
 belong to another history, it is verified first (`node.membership.peer_history`).
 
 Two restores of one backup produce the same cluster and member IDs, so both sides of a handshake
-also compare their restores (`statemachine.incarnation`).
+also compare their restores (`statemachine.incarnation`). A peer that turns out to be too old is
+rejected (`node.membership.peer_version`).
 """
 
 from __future__ import annotations
@@ -183,7 +184,7 @@ class Peers:
         self._reception: SnapshotReception | None = None
         self._sink: SnapshotSink | None = None
         self._tasks = TaskSet()
-        """The tasks that are closing links."""
+        """The tasks that are closing links or checking versions."""
         self._sends = TaskSet()
         """The outgoing snapshot transfers."""
 
@@ -234,10 +235,7 @@ class Peers:
         for member_id in self._links.keys() - current.keys():
             self._removed.add(member_id)
             self._tasks.spawn(self._links.pop(member_id).close())
-            for purpose in (Purpose.PEER, Purpose.BULK):
-                inbound = self._inbound.pop((member_id, purpose), None)
-                if inbound is not None:
-                    inbound.abort("the peer is no longer a member")
+            self._disconnect(member_id, "the peer is no longer a member")
         for member_id, member in current.items():
             self._removed.discard(member_id)
             link = self._links.get(member_id) or self._unknown_peers.pop(member_id, None)
@@ -263,8 +261,24 @@ class Peers:
             dialer=self._dialer,
             metrics=self.local.metrics,
             random=self._network.random,
+            on_connected=lambda link: self._tasks.spawn(self._check_version(link)),
             on_unreachable=self.local.on_unreachable,
         )
+
+    async def _check_version(self, link: Link) -> None:
+        connected_at = link.connected_at
+        rejection = await self.local.version_rejection(link.peer_id)
+        if rejection and link.connected_at == connected_at:
+            _LOG.error("%s", rejection)
+            link.rejection = rejection
+            self._disconnect(link.peer_id, "the peer's version is too old")
+
+    def _disconnect(self, peer_id: int, reason: str) -> None:
+        """Closes the connections on which a peer sends messages."""
+        for purpose in (Purpose.PEER, Purpose.BULK):
+            inbound = self._inbound.pop((peer_id, purpose), None)
+            if inbound is not None:
+                inbound.abort(reason)
 
     # ---- to peers --------------------------------------------------------------------------
 
@@ -291,9 +305,6 @@ class Peers:
         link = self._find_link(peer_id)
         if link is None or self._sink is None:
             raise ConnectionError(f"member {peer_id:x} is not known")
-        window = await link.window()
-        if self._sink is None:
-            raise ConnectionError("this member is stopping")
         began = time.perf_counter()
         send = self._sends.spawn(
             send_snapshot(
@@ -303,7 +314,7 @@ class Peers:
                 path,
                 sink=self._sink,
                 rate=self._network.snapshot_bytes_per_s,
-                window=window,
+                window=link.window(),
             )
         )
         try:
@@ -327,7 +338,7 @@ class Peers:
     def active_since(self, peer_id: int) -> float | None:
         """Returns the loop time since which the peer has been connected, or None."""
         link = self._links.get(peer_id)
-        return None if link is None else link.connected_at
+        return None if link is None or link.rejection else link.connected_at
 
     def _find_link(self, peer_id: int) -> Link | None:
         return self._links.get(peer_id) or self._unknown_peers.get(peer_id)
@@ -348,6 +359,8 @@ class Peers:
             return rejection
         if sender in self._removed or self.local.removed(sender):
             return f"member {sender:x} {REMOVED}"
+        if (link := self._find_link(sender)) and link.rejection:
+            return link.rejection
         unknown = sender not in self._links and sender not in self._unknown_peers
         if unknown and (not hello.peer_urls or len(self._unknown_peers) >= UNKNOWN_PEERS_MAX):
             return f"member {sender:x} is unknown"

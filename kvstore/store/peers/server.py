@@ -19,7 +19,7 @@ from kvstore.base.tasks import TaskSet, wait_event
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
 from kvstore.security.settings import TlsWrapper
 from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, LocalMember
-from kvstore.store.peers.address import NO_SUCH_PURPOSE, NOT_BOOTSTRAPPED, Address
+from kvstore.store.peers.address import NOT_BOOTSTRAPPED, Address
 from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.limits import (
     CALLS_SERVED_MAX,
@@ -359,7 +359,7 @@ class InboundConnection(_AcceptedConnection):
         if hello.version != VERSION:
             return f"unsupported peer protocol version {hello.version}; expected {VERSION}"
         if hello.purpose not in tuple(Purpose):
-            return f"{NO_SUCH_PURPOSE} {hello.purpose}"
+            return f"no connection serves the purpose {hello.purpose}"
         return self._peers.rejection_reason(hello)
 
     # ---- messages and RPCs -----------------------------------------------------------------

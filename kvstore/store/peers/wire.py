@@ -15,8 +15,7 @@ only to others that have not either.
     purpose SNAPSHOT        SNAPSHOT, CHUNK …       TAKEN …, RECEIVED
 
 PEER and BULK are two connections to the same member. Large frames have their own, so that a large
-entry in flight does not make a member appear dead. Members that do not support BULK reject it, and
-receive all messages on the PEER connection.
+entry in flight does not make a member appear dead.
 
 Parsing does no I/O and is safe for any input, which yields complete frames, an incomplete one, or a
 FrameError.
@@ -61,7 +60,7 @@ class FrameKind(IntEnum):
     REFUSED = 3
     """reason"""
     CLUSTER_REQUEST = 4
-    """magic, requester ID (the earliest versions treat every ID as `MEMBERS_QUERY`)"""
+    """magic, requester ID"""
     CLUSTER = 5
     """cluster ID, members; except for `MEMBERS_QUERY` also join state, term, leader ID"""
     MESSAGES = 6

@@ -6,6 +6,7 @@ one, therefore has a name in `KNOWN`. The leader queries each member for the nam
 (`kvstore.store.node.maintenance.features`) and proposes an entry that enables those supported by
 all. From that entry on, they are permanently in `StateMachine.features` on every member. Features
 in `ON_DEMAND` are enabled only when first needed, so the cluster can be downgraded until then.
+Those in `BASELINE` need no query.
 
 Once a feature is enabled, a version that does not support it rejects the data and reports the
 required version. While no feature is enabled, the data has the original format.
@@ -67,7 +68,7 @@ ZOOKEEPER_SECURITY: Final = "zookeeper-security"
 
 ZOOKEEPER_DISABLED: Final = EtcdError(
     Code.FAILED_PRECONDITION,
-    "kvstore: the feature 'zookeeper' is not enabled yet; upgrade and start every member",
+    "kvstore: the feature 'zookeeper' is not enabled yet; try again",
 )
 
 KNOWN: Final[dict[str, str]] = {
@@ -87,7 +88,10 @@ KNOWN: Final[dict[str, str]] = {
 }
 """Each feature and the first version that supports it. Features are never removed."""
 
-ON_DEMAND: Final = frozenset(
+OLDEST_PEER: Final = "1.1.0"
+"""The previous release, from which a rolling upgrade starts."""
+
+BASELINE: Final = frozenset(
     (
         AUTH,
         ACL_TOKENS,
@@ -99,10 +103,11 @@ ON_DEMAND: Final = frozenset(
         SPACE_MANAGEMENT,
         LOCK_DELAYS,
         CLOCK_CORRECTION,
-        INCARNATIONS,
-        PRIVATE_DATA,
     )
 )
+"""The features of `OLDEST_PEER`, which every member therefore supports."""
+
+ON_DEMAND: Final = BASELINE | {INCARNATIONS, PRIVATE_DATA}
 """The features that the leader does not enable automatically."""
 
 

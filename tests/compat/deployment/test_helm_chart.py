@@ -26,6 +26,7 @@ from kvstore.server.settings import read_settings
 from tests.support.builds import ROOT
 from tests.support.certificates import CertificateAuthority
 from tests.support.command import kvstore
+from tests.support.commits import PREVIOUS_RELEASE
 from tests.support.external.s3 import AWS_ENVIRONMENT, s3_server
 from tests.support.kubernetes.helm import CHART, Release, chart_at, helm, render
 from tests.support.kubernetes.real import Api, api_server, write_kubeconfig
@@ -244,7 +245,7 @@ def test_upgrading_a_release_of_an_earlier_chart(port: int, tmp_path: Path) -> N
     release = Release(port, "earlier", tmp_path)
     image = {"repository": "kvstore", "tag": "same"}  # the default is each chart's own version
     values = {"image": image, "backup": {"existingClaim": "b", "encryptionSecret": "k"}}
-    release.apply(values, chart=chart_at("a012ac6f", tmp_path))
+    release.apply(values, chart=chart_at(PREVIOUS_RELEASE, tmp_path))
     certificate = release.secret("kvstore-client-tls")
     release.apply(values)
     members = release.get("statefulsets", "kvstore", "apps")["spec"]
@@ -516,7 +517,6 @@ def test_replacing_and_scaling_members(port: int, tmp_path: Path) -> None:
 
 GIB = 1024**3
 SECRETS = ("kvstore-peer-tls", "kvstore-client-tls")
-RELEASE_1_1 = "ee2d8c3c"
 
 
 def deploy(release: Release, tool: str, values: dict[str, Any], chart: Path = CHART) -> None:
@@ -579,7 +579,9 @@ def test_a_new_release_keeps_its_state(port: int, tmp_path: Path, tool: str) -> 
 def test_upgrading_from_1_1(port: int, tmp_path: Path, tool: str) -> None:
     release = Release(port, f"old-{tool}", tmp_path)
     values = {"backup": {"existingClaim": "b"}}
-    deploy(release, tool.replace("reuse-values", "helm"), values, chart_at(RELEASE_1_1, tmp_path))
+    deploy(
+        release, tool.replace("reuse-values", "helm"), values, chart_at(PREVIOUS_RELEASE, tmp_path)
+    )
     create_claim(release)
     secrets = [release.secret(each) for each in SECRETS]
     time.sleep(1)  # Creation times have a resolution of one second.

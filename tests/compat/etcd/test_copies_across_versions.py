@@ -23,8 +23,6 @@ from tests.support.tools import require
 
 pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(600)]
 
-WITHOUT_PREFIX_REPORT = "a012ac6f"
-"""A version whose diagnostics do not include the values of the prefix flags."""
 ACLS = (OPEN_ACL_UNSAFE, [*OPEN_ACL_UNSAFE, make_acl("ip", "127.0.0.1", read=True)])
 
 
@@ -86,7 +84,7 @@ def assert_not_lower(member: ApiMember, minimum: dict[str, tuple[int, ...]]) -> 
 
 
 def test_random_traffic_on_older_members(tmp_path: Path) -> None:
-    old, rng = commits.require(WITHOUT_PREFIX_REPORT, tmp_path / "old"), random.Random(1)
+    old, rng = commits.require(commits.PREVIOUS_RELEASE, tmp_path / "old"), random.Random(1)
     with api_member(sources=old) as source, api_member(sources=old) as target:
         backup = Backup(source, tmp_path)
         traffic(source, rng, 100)
@@ -107,20 +105,6 @@ def test_random_traffic_on_older_members(tmp_path: Path) -> None:
                     assert any(each.startswith(f"{path}/") for each in ephemeral)
                 assert all(map(source.zk.exists, ephemeral))
                 assert_not_lower(source, before)
-
-
-def test_an_older_member_with_another_prefix(tmp_path: Path) -> None:
-    old = commits.require(WITHOUT_PREFIX_REPORT, tmp_path / "old")
-    with api_member("--consul-kv-prefix=/c/", sources=old) as member:
-        backup = Backup(member, tmp_path)
-        member.consul("PUT", "kv/a?flags=1", b"saved")
-        backup.save()
-        member.consul("DELETE", "kv/a")
-        result = backup.run("restore-prefix", "--prefix=/c/")
-        assert "pass the value as --consul-kv-prefix" in result.output
-        assert member.entry("a") is None
-        backup.restore("--prefix=/c/", "--consul-kv-prefix=/c/")
-        assert member.entry("a") == (b"saved", 1, 0, "")
 
 
 def test_mirror_outlasts_a_stalled_destination(tmp_path: Path) -> None:

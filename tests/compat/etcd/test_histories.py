@@ -6,21 +6,16 @@ etcd is the reference: after the same writes and compactions, both must have the
 from __future__ import annotations
 
 import shutil
-import subprocess
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from kvstore.client import Client
-from tests.support import commits
 from tests.support.command import kvstore
 from tests.support.servers import Server, make_cluster
 from tests.support.third_party import cached_go_build
-from tests.support.time_limits import until
 from tests.support.tools import require
-from tests.unit.store.backup.test_importing import write_bumped_twice
 from tests.unit.store.statemachine.etcd import etcdctl
 
 pytestmark = [pytest.mark.compat, pytest.mark.slow]
@@ -145,18 +140,3 @@ def test_restored_member_serves_compacts_and_restarts(
     tool = cached_go_build("etcdutl", "go.etcd.io/etcd/etcdutl/v3")
     etcdctl("snapshot", "restore", f"{etcd.directory}/ours.db", *member_flags(etcd), binary=tool)
     assert state(etcd.start()) == expected
-
-
-def test_directory_that_an_earlier_version_restored_opens(tmp_path: Path) -> None:
-    """That version fails on the empty records that `--bump-revision` leaves in etcd's database."""
-    variables = {"PYTHONPATH": str(commits.require("a012ac6f", tmp_path / "old"))}
-    backup = str(write_bumped_twice(tmp_path / "db"))
-    cluster = make_cluster(tmp_path, size=3)
-    crashed, unused, third = cluster.servers
-    for server in cluster.servers:
-        command = [*server.argv[:-1], "snapshot", "restore", backup, *member_flags(server)]
-        subprocess.run(command, env=variables, cwd=tmp_path, check=True, capture_output=True)
-    assert replace(crashed, variables=variables).start(wait=False).wait(60) == 1
-    with cluster:
-        write(third, compact=True)
-        until(lambda: state(crashed) == state(unused) == state(third), "the hashes match")

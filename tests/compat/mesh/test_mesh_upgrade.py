@@ -44,7 +44,7 @@ def status(address: tuple[str, int], data: bytes) -> int:
 
 @pytest.mark.parametrize("old", ["member", "agent", "neither"])
 def test_policies_are_enforced_on_an_undeclared_port(old: str, tmp_path: Path) -> None:
-    sources = str(commits.require("96ce8cac", tmp_path / "old"))
+    sources = str(commits.require(commits.PREVIOUS_RELEASE, tmp_path / "old"))
     cluster = cluster_with_ca(tmp_path)
     if old == "member":
         cluster.servers[0].variables = {"PYTHONPATH": sources}

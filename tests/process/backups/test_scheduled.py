@@ -19,7 +19,6 @@ from kvstore.client import Client
 from kvstore.extensions.backups.destination import open_destination
 from kvstore.extensions.backups.manifest import Manifest, new_name
 from kvstore.store.backup.time_marks import format_time
-from tests.support import commits
 from tests.support.command import kvstore
 from tests.support.joining import add_learner
 from tests.support.ports import free_ports
@@ -180,19 +179,17 @@ def test_backup_of_a_learner_can_be_restored_to_a_time(tmp_path):
 
 
 @pytest.mark.slow
-def test_older_leader_and_a_broken_local_directory(tmp_path):
-    sources = commits.require("96ce8cac", tmp_path / "old")
+def test_leader_without_backups_and_a_broken_local_directory(tmp_path):
     cluster = make_cluster(tmp_path, size=3)
-    old, broken, working = cluster.servers
-    old.variables["PYTHONPATH"] = str(sources)
+    leader, broken, working = cluster.servers
     (tmp_path / "file").touch()
     broken.extra, working.extra = flags(tmp_path / "file/b"), flags(tmp_path / "backups")
     with cluster:
-        members = kvstore(f"--endpoints={old.endpoint}", "member", "list").splitlines()
-        old_id = next(line.split(",")[0] for line in members if f" {old.name}," in line)
-        kvstore(f"--endpoints={cluster.endpoints}", "move-leader", old_id)
+        members = kvstore(f"--endpoints={leader.endpoint}", "member", "list").splitlines()
+        leader_id = next(line.split(",")[0] for line in members if f" {leader.name}," in line)
+        kvstore(f"--endpoints={cluster.endpoints}", "move-leader", leader_id)
         wait_for_more([working], 4)
-        assert metric(old, "etcd_server_is_leader") == 1
+        assert metric(leader, "etcd_server_is_leader") == 1
         assert metric(broken, "kvstore_backup_failures_total") > 0
         assert "file/b" in api_status(working)["last_error"]
 

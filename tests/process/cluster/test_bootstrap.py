@@ -118,7 +118,7 @@ def test_bootstrap_with_members_of_the_previous_version(
     tmp_path: Path, old: tuple[int, ...]
 ) -> None:
     # A single old member compiles the bytecode itself.
-    sources = commits.require(commits.BEFORE_BOOTSTRAP_CHECK, tmp_path / "old", to_run=len(old) > 1)
+    sources = commits.require(commits.PREVIOUS_RELEASE, tmp_path / "old", to_run=len(old) > 1)
     cluster = make_cluster(tmp_path, size=3)
     for number in old:
         cluster.servers[number].variables = {"PYTHONPATH": str(sources)}

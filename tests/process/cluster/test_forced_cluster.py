@@ -34,11 +34,10 @@ def _add(cluster: Cluster, name: str, members: list[Server]) -> tuple[int, Serve
     return next(each.id for each in listed if server.peer_url in each.peer_urls), server
 
 
-@pytest.mark.parametrize("commit", ["96ce8cac", "a012ac6f"])
-def test_an_unknown_leader_of_the_old_history_is_rejected(tmp_path: Path, commit: str) -> None:
+def test_an_unknown_leader_of_the_old_history_is_rejected(tmp_path: Path) -> None:
     cluster = make_cluster(tmp_path, size=3, extra=_FLAGS)
     survivor, *others = cluster.servers
-    old = {"PYTHONPATH": str(commits.require(commit, tmp_path / "old"))}
+    old = {"PYTHONPATH": str(commits.require(commits.PREVIOUS_RELEASE, tmp_path / "old"))}
     for server in others:
         server.variables = old
     with cluster:

@@ -16,7 +16,6 @@ from kvstore.client import Client, users
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.errors import EtcdError
 from kvstore.pb.zookeeper_pb2 import RaiseRevisionRequest
-from tests.support import commits
 from tests.support.builds import environment
 from tests.support.ports import free_ports
 from tests.support.servers import make_cluster
@@ -119,28 +118,3 @@ def test_members_and_backups_agree(tmp_path: Path) -> None:
             assert client.get("k").value == b"1"
             revision = client.put("k", "2").header.revision
             assert revision == RAISED + 1 if name == "whole" else revision > RAISED + 1
-
-
-@pytest.mark.slow
-def test_rejected_until_the_last_member_is_upgraded(tmp_path: Path) -> None:
-    cluster = make_cluster(tmp_path, size=3)
-    old, new, _ = cluster.servers
-    old_variables = {"PYTHONPATH": str(commits.require("a012ac6f", tmp_path / "old"))}
-    old.variables = old_variables
-    new.extra = (f"--listen-zookeeper=127.0.0.1:{free_ports(1)[0]}",)
-    with cluster, Client(new.endpoint, timeout=20) as client:
-        with pytest.raises(EtcdError, match=f"'raise-revision' requires .* member {old.name} "):
-            raise_to(client, RAISED)
-        assert client.put("k", "1").header.revision < 100
-        assert len(set(settled_hashes(cluster))) == 1
-
-        assert old.stop() == 0
-        old.variables = {}
-        old.start()
-        assert raise_to(client, RAISED) == RAISED
-        assert len(set(settled_hashes(cluster))) == 1
-
-        assert old.stop() == 0
-        old.variables = old_variables
-        old.start(wait=False)
-        assert old.wait() == 3 and "raise-revision" in old.log()

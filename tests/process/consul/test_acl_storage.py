@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support import commits
 from tests.support.command import kvstore
 from tests.support.consul.hashicorp import http_json
 from tests.support.ports import free_ports
 from tests.support.servers import make_cluster
-from tests.support.time_limits import until
-from tests.support.traffic import settled_hashes
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 
@@ -57,34 +54,3 @@ def test_restart_and_backup(tmp_path):
             assert send(root, "acl/tokens") == tokens
             assert [send(secret, f"kv/{key}", 1)[0] for key in "ab"] == [200, 403]
             assert send(root, "acl/role", {"Name": "r"})[1]["CreateIndex"] == 4
-
-
-@pytest.mark.slow
-def test_tokens_wait_for_an_old_member(tmp_path):
-    old = {"PYTHONPATH": str(commits.require("a012ac6f", tmp_path / "old"))}
-    cluster = make_cluster(tmp_path, size=3)
-    first, _, last = cluster.servers
-    send, send_to_last, last.variables = with_consul(first), with_consul(last), old
-    with cluster:
-        root = enable_authentication(first)
-        status, text = send(root, "acl/policy", POLICY)
-        assert status == 500
-        assert f"member {last.name} does not report it" in text
-        # Unlike later versions, the old one rejects a token until it has applied its creation.
-        until(lambda: send_to_last("", "kv/a")[0] == 403, "the old member requires a token")
-        until(lambda: send_to_last(root, "kv/a")[0] == 404, "the old member accepts the token")
-        assert send_to_last(root, "kv/a", 1) == (200, True)
-
-        assert last.stop() == 0
-        last.variables = {}
-        last.start()
-        until(lambda: send(root, "acl/policy", POLICY)[0] == 200, "the policy is accepted")
-        assert send_to_last(create_token(send, root), "kv/a", 2) == (200, True)
-        kvstore(f"--endpoints={first.endpoint}", "--user=root:pw", "auth", "disable")
-        assert len(set(settled_hashes(cluster))) == 1
-
-        assert last.stop() == 0
-        last.variables = old
-        last.start(wait=False)
-        assert last.wait() != 0
-        assert "requires kvstore 1.0.0 or later" in last.log()

@@ -21,7 +21,6 @@ import dns.rcode
 import pytest
 
 from kvstore.client import Client, users
-from tests.support import commits
 from tests.support.agents import Agent
 from tests.support.builds import environment
 from tests.support.consul.real import NODE, real_consul
@@ -603,19 +602,6 @@ def test_requests_continue_while_each_member_fails(tmp_path, how):
         print(results)
         assert results.pop(("write", False), 0) <= 3  # one in flight per failure
         assert set(results) == {(each, True) for each in requests}
-
-
-@pytest.mark.slow
-def test_an_old_member_is_reported_and_avoided_but_serves_the_agents_node(tmp_path):
-    with Site(tmp_path, 2, old=commits.require("a012ac6f", tmp_path / "old")) as site:
-        agent = site.start(f"--consul-endpoints={site.member.port}")
-        until(lambda: "upgrade it" in agent.log(), "the old member is reported", 30)
-        assert agent.stop() == 0
-        agent = site.start("--ttl=3s")
-        site.local.put(REGISTER, {"Name": "app"})
-        until(lambda: site.member.get("health/service/app?passing"), "the service is registered")
-        agent.stop(signal.SIGKILL)
-        until(lambda: site.member.checks() == {"serfHealth": "critical"}, "the node fails")
 
 
 def listed_events(api):

@@ -15,8 +15,6 @@ from tests.support.time_limits import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 
-RELEASE = "631d81da"
-
 
 def node_id(site):
     return site.member.get("catalog/node/host")["Node"]["ID"]
@@ -96,23 +94,9 @@ def test_members_without_the_api_expire_checks_and_sessions(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_rollback_to_an_agent_of_1_0_keeps_its_sessions(tmp_path):
-    class OldAgent(Agent):
-        variables = {"PYTHONPATH": str(commits.require(RELEASE, tmp_path / "old"))}
-
-    with Site(tmp_path) as site:
-        agent = site.start("--ttl=10m")
-        session, before = site.local.put("session/create")["ID"], node_id(site)
-        agent.stop(signal.SIGKILL)
-        site.callback(OldAgent(tmp_path / "agent", site.cluster.endpoints, *site.flags).close)
-        until(lambda: node_id(site) != before, "the old agent has the node", 30)
-        assert site.member.get(f"session/info/{session}")
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("has_old_member", [False, True])
-def test_an_agent_of_1_0_is_upgraded_without_losing_its_sessions(tmp_path, has_old_member):
-    old = commits.require(RELEASE, tmp_path / "old")
+def test_an_agent_is_upgraded_without_losing_its_sessions(tmp_path, has_old_member):
+    old = commits.require(commits.PREVIOUS_RELEASE, tmp_path / "old")
     with Site(tmp_path, old=old if has_old_member else None) as site:
         site.write("agent", leave_on_terminate=False)
 
@@ -126,7 +110,7 @@ def test_an_agent_of_1_0_is_upgraded_without_losing_its_sessions(tmp_path, has_o
         session, before = site.local.put("session/create")["ID"], node_id(site)
         assert agent.stop() == 0
         agent = site.start("--ttl=5s")
-        assert node_id(site) != before
+        assert node_id(site) == before
         other = site.start(
             f"--listen-consul={free_ports(1)[0]}", "--listen-dns=0", f"--data-dir={tmp_path / 'b'}"
         )

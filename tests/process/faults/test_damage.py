@@ -16,10 +16,8 @@ import grpc
 import pytest
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.storage.wal.witness import WITNESS_NAME
 from tests.process.faults.lmdb_pages import PAGE_BYTES, regions
 from tests.sim.campaigns import counts
-from tests.support import commits
 from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
 from tests.support.runner import nightly_seeds
@@ -166,15 +164,3 @@ def test_repair_reaches_peers_whose_urls_have_changed(tmp_path: Path) -> None:
             for path in (victim.data_dir / "member").glob(pattern):
                 path.unlink()
         supervise(victim, model)
-
-
-@pytest.mark.slow
-def test_an_earlier_version_leaves_no_outdated_witness(tmp_path: Path) -> None:
-    with make_cluster(tmp_path) as cluster:
-        (server,) = cluster.servers
-        witness = server.data_dir / "member" / "wal" / WITNESS_NAME
-        assert server.stop() == 0
-        assert witness.exists()
-        server.variables = {"PYTHONPATH": str(commits.require("631d81da", tmp_path / "old"))}
-        server.start()
-        assert not witness.exists()

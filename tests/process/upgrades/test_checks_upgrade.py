@@ -38,7 +38,8 @@ def test_old_member_serves_services_with_newer_checks(tmp_path: Path) -> None:
     ports = new, old = free_ports(2)
     for server, port in zip(cluster.servers, ports, strict=True):
         server.extra += (f"--listen-consul=127.0.0.1:{port}",)
-    cluster.servers[1].variables = {"PYTHONPATH": str(commits.require("96ce8cac", tmp_path / "o"))}
+    sources = commits.require(commits.PREVIOUS_RELEASE, tmp_path / "old")
+    cluster.servers[1].variables = {"PYTHONPATH": str(sources)}
 
     def both_report(status: str) -> bool:
         rows = [call(port, "health/checks/web") or [] for port in ports]

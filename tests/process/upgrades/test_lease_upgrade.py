@@ -38,24 +38,18 @@ def renew_together(server, lease_ids) -> list[int]:
         return [response.TTL for response in keep_alive(iter(requests), timeout=20)]
 
 
-@pytest.mark.parametrize("commit", ["96ce8cac", "a012ac6f"])
-def test_checkpoints_wait_until_the_last_member_is_upgraded(tmp_path: Path, commit: str) -> None:
-    cluster = make_cluster(tmp_path, size=3, extra=["--feature-gates=LeaseCheckpoint=true"])
+def test_renewals_and_checkpoints_work_with_the_previous_release(tmp_path: Path) -> None:
+    cluster = make_cluster(tmp_path, size=3)
     old, new, _ = cluster.servers
-    old_variables = {"PYTHONPATH": str(commits.require(commit, tmp_path / "old"))}
-    old.variables, old.extra = old_variables, ()
+    old.variables = {"PYTHONPATH": str(commits.require(commits.PREVIOUS_RELEASE, tmp_path / "old"))}
     with cluster, Client(cluster.endpoints, timeout=20) as client:
         leases = [client.lease_grant(600).id for _ in range(100)]
         client.lease_grant(600)  # It stays idle, so the last leader needs a checkpoint for it.
         for leader, follower in ((old, new), (new, old)):
             lead(cluster, leader)
             assert renew_together(follower, [*leases, 1] * 5) == ([600] * 100 + [0]) * 5
-        until(lambda: "LeaseCheckpoint has no effect yet" in new.log(), "the warning")
 
-        # The upgraded member has no feature gate, but honors the other leader's checkpoints.
-        assert old.stop() == 0
-        old.variables = {}
-        old.start()
+        # The old member has the feature gate off, but honors the other leader's checkpoints.
         until(lambda: "enabled lease-checkpoints" in new.log(), "the feature")
         idle, renewed = client.lease_grant(16).id, client.lease_grant(16).id
         until(lambda: client.lease_time_to_live(renewed).ttl_s <= 5, "the checkpoints", 20)
@@ -65,9 +59,3 @@ def test_checkpoints_wait_until_the_last_member_is_upgraded(tmp_path: Path, comm
         assert client.lease_time_to_live(idle).ttl_s <= 9
         until(lambda: client.lease_time_to_live(idle).ttl_s < 0, "the expiry", 15)
         assert len(set(settled_hashes(cluster))) == 1
-
-        assert old.stop() == 0
-        old.variables = old_variables
-        old.start(wait=False)
-        assert old.wait() == 3
-        assert "lease-checkpoints" in old.log()

@@ -30,7 +30,7 @@ def test_data_becomes_private_once_the_last_member_is_upgraded(tmp_path: Path) -
         f"--listen-zookeeper=127.0.0.1:{zookeeper}",
         "--zookeeper-prefix=/tree/",
     )
-    old = commits.require("ee2d8c3c", tmp_path / "old")
+    old = commits.require(commits.PREVIOUS_RELEASE, tmp_path / "old")
     for server in cluster.servers:
         server.variables = {"PYTHONPATH": str(old)}
 

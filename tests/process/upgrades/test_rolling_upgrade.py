@@ -1,10 +1,10 @@
-"""Mixed-version clusters under load, with members of earlier commits and of the current one."""
+"""Mixed-version clusters under load, with members of the previous release and of this one."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -18,23 +18,15 @@ from tests.support.time_limits import until
 from tests.support.traffic import Writers, leader_of, settled_hashes
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
-RECENT = ("96ce8cac", "a012ac6f", "631d81da")
 
 
 @pytest.fixture
-def old(commit: str, tmp_path: Path) -> Iterator[dict[str, str]]:
-    with commits.preloaded(commit, tmp_path / "old") as variables:
+def old(tmp_path: Path) -> Iterator[dict[str, str]]:
+    with commits.preloaded(commits.PREVIOUS_RELEASE, tmp_path / "old") as variables:
         yield variables
 
 
-@pytest.mark.parametrize(
-    ("commit", "threads"),
-    [
-        (commits.FORMAT_1, 1),
-        pytest.param(commits.FORMAT_1, 4, marks=pytest.mark.nightly),
-        *(pytest.param(each, 4, marks=pytest.mark.slow) for each in RECENT),
-    ],
-)
+@pytest.mark.parametrize("threads", [1, pytest.param(4, marks=pytest.mark.slow)])
 def test_rolling_upgrade_and_downgrade_of_one_member(
     tmp_path: Path, old: dict[str, str], threads: int
 ) -> None:
@@ -68,7 +60,7 @@ def test_rolling_upgrade_and_downgrade_of_one_member(
                     rpc.range("x")  # linearizable, so the member has that revision
                     hashes.append(rpc.hash_kv(revision).hash)
             with Rpc(first.endpoint) as rpc:
-                # Compaction stores the hash at this revision, which the old version does not do.
+                # Compaction stores the hash at this revision, which the members compare.
                 rpc.call("KV", "Compact", rpc_pb2.CompactionRequest(revision=revision))
                 assert not rpc.call("Maintenance", "Alarm", rpc_pb2.AlarmRequest()).alarms
             return hashes
@@ -97,11 +89,10 @@ def test_rolling_upgrade_and_downgrade_of_one_member(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", RECENT)
-def test_a_cluster_works_with_one_old_member(tmp_path: Path, commit: str) -> None:
+def test_a_cluster_works_with_one_old_member(tmp_path: Path) -> None:
     cluster = make_cluster(tmp_path, size=3)
     old = cluster.servers[0]
-    old.variables = {"PYTHONPATH": str(commits.require(commit, tmp_path / "old"))}
+    old.variables = {"PYTHONPATH": str(commits.require(commits.PREVIOUS_RELEASE, tmp_path / "old"))}
     with cluster, ExitStack() as stack:
         clients = [stack.enter_context(Client(each.endpoint)) for each in cluster.servers]
         for port, client in enumerate(clients, 1):
@@ -128,3 +119,35 @@ def test_a_cluster_works_with_one_old_member(tmp_path: Path, commit: str) -> Non
         with Rpc(old.endpoint) as rpc:
             stored = {kv.key.decode(): kv.value.decode() for kv in rpc.range("w", "x").kvs}
         assert writers.acked.items() <= stored.items()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("old_members", [1, 2])
+def test_members_of_1_0_are_rejected_until_they_are_upgraded(
+    tmp_path: Path, old_members: int
+) -> None:
+    """The version that has a majority keeps serving."""
+    cluster = make_cluster(tmp_path, size=3)
+    old, new = cluster.servers[:old_members], cluster.servers[old_members:]
+    sources = commits.require("631d81da", tmp_path / "1.0.0", to_run=False)
+    for server in old:
+        server.variables = {"PYTHONPATH": str(sources)}
+    minority, majority = sorted((old, new), key=len)
+    with closing(cluster):
+        for server in cluster.servers:
+            server.start(wait=False)
+        error = "upgrade all members to 1.1.0 first"
+        until(lambda: all(error in each.log() for each in cluster.servers), "the error", 60)
+        majority[0].wait_ready()
+        with Client(majority[0].endpoint, timeout=30) as client:
+            client.put("k", "v")
+        assert not minority[0].healthy()
+
+        sources = commits.require(commits.PREVIOUS_RELEASE, tmp_path / "1.1.0")
+        for server in old:
+            server.stop()
+            server.variables = {"PYTHONPATH": str(sources)}
+            server.start()
+        for server in cluster.servers:
+            with Client(server.endpoint, timeout=30) as client:
+                assert client.get("k").value == b"v"

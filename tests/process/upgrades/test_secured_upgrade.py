@@ -20,7 +20,7 @@ FLAGS = ("--bcrypt-cost=4", *STABLE_LEADER)
 @pytest.fixture
 def cluster(tmp_path: Path) -> Cluster:
     """Three members of 1.1.0 that have not been started."""
-    old = commits.require(commits.RELEASE_1_1, tmp_path / "old")
+    old = commits.require(commits.PREVIOUS_RELEASE, tmp_path / "old")
     cluster = make_cluster(tmp_path, size=3)
     for server in cluster.servers:
         server.variables = {"PYTHONPATH": str(old)}

@@ -2,37 +2,29 @@
 
 from __future__ import annotations
 
-import base64
+import ast
 import http.client
 import json
-import lzma
 import os
 import re
-import shutil
 import ssl
-import subprocess
-import sys
 import tarfile
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from urllib.request import Request, urlopen
 
 import pytest
 from kazoo.exceptions import NoAuthError
 
 from kvstore.client import Client
 from kvstore.client.registry import Status
-from kvstore.pb import rpc_pb2
 from kvstore.store.storage.check import check_data_dir
-from tests.stored import make
-from tests.stored.contents import read, start
-from tests.support import commits
+from tests.stored import DIRECTORY
+from tests.stored.contents import consul_call, read, start, znodes
 from tests.support.certificates import CertificateAuthority
 from tests.support.command import kvstore
 from tests.support.consul.hashicorp import http_json
 from tests.support.ports import free_ports
-from tests.support.rpc import Rpc
 from tests.support.servers import READY, Cluster, make_cluster
 from tests.support.sparse_files import ZEROS
 from tests.support.time_limits import until
@@ -42,8 +34,26 @@ from tests.support.zookeeper.raw import RawZooKeeper
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 
-STORED = sorted((Path(__file__).parents[2] / "stored").glob("format-*/*.tar.xz"))
-SECURED = Path(__file__).parents[2] / "stored/secured-631d81da.tar.gz"
+
+def samples(kind: str, quick: str = "") -> pytest.MarkDecorator:
+    """Runs a test with each sample of a kind. All but that of the commit `quick` are slow."""
+    paths = sorted(DIRECTORY.glob(f"{kind}-*.tar.*"))
+    assert paths, f"there is no sample of the kind {kind!r}"
+    commits = [path.name.removeprefix(f"{kind}-").partition(".")[0] for path in paths]
+    cases = [
+        pytest.param(path, id=commit, marks=() if commit == quick else pytest.mark.slow)
+        for path, commit in zip(paths, commits, strict=True)
+    ]
+    return pytest.mark.parametrize("sample", cases, indirect=True)
+
+
+@pytest.fixture
+def sample(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """The directory with the files of a sample."""
+    directory = tmp_path / "sample"
+    directory.mkdir()
+    extract(request.param, directory)
+    return directory
 
 
 def extract(packed: Path, directory: Path) -> None:
@@ -64,21 +74,29 @@ def extract(packed: Path, directory: Path) -> None:
                 file.truncate()
 
 
-def test_stored_fixtures_exist() -> None:
-    assert {path.name for path in STORED} == {"killed.tar.xz", "stopped.tar.xz"}
-
-
-@pytest.mark.parametrize("packed", STORED, ids=lambda path: f"{path.parent.name}-{path.name[:-7]}")
-def test_stored_data_opens_and_accepts_writes(packed: Path, tmp_path: Path) -> None:
-    cluster = make_cluster(tmp_path)
-    server = cluster.servers[0]
-    server.data_dir.mkdir(mode=0o700)
-    extract(packed, server.data_dir)
-    assert check_data_dir(server.data_dir).clean
-    expected = packed.with_name(packed.name.replace(".tar.xz", ".txt")).read_text()
+def member_with(data_dir: Path, *flags: str, peer_port: int = 0) -> Cluster:
+    """Returns a single-member cluster that takes over a sample's data directory."""
+    cluster = make_cluster(data_dir.with_suffix(".cluster"), extra=flags)
+    (server,) = cluster.servers
+    server.directory.mkdir()
     # Advertise the original peer URL but listen on a free port, which works for a single member.
-    server.advertised_peer_port = int(expected.partition(", voter, http://127.0.0.1:")[2][:5])
+    server.advertised_peer_port = peer_port or int(data_dir.with_name("peer-port.txt").read_text())
     server.cluster = f"{server.name}={server.peer_url}"
+    data_dir.rename(server.data_dir)
+    return cluster
+
+
+def wait_for_listeners(cluster: Cluster) -> None:
+    until(lambda: READY in cluster.servers[0].log(), "all listeners are open")
+
+
+@samples("keys", quick="d7415cc")
+@pytest.mark.parametrize("state", ["stopped", "killed"])
+def test_stored_data_opens_and_accepts_writes(sample: Path, state: str) -> None:
+    cluster = member_with(sample / state)
+    (server,) = cluster.servers
+    assert check_data_dir(server.data_dir).clean
+    expected = (sample / f"{state}.txt").read_text()
     try:
         start(server)
         assert read(server.endpoint) == expected
@@ -106,16 +124,13 @@ def test_stored_data_opens_and_accepts_writes(packed: Path, tmp_path: Path) -> N
         cluster.close()
 
 
-@pytest.mark.parametrize(
-    "directory", sorted({path.parent for path in STORED}), ids=lambda d: d.name
-)
+@samples("keys", quick="d7415cc")
 def test_stored_backup_and_a_current_backup_restore_completely(
-    directory: Path, tmp_path: Path
+    sample: Path, tmp_path: Path
 ) -> None:
     """The current backup is taken from the cluster restored from the stored one."""
-    expected = without_members((directory / "stopped.txt").read_text())
-    stored, current = tmp_path / "stored.db", tmp_path / "current.db"
-    stored.write_bytes(lzma.decompress((directory / "backup.db.xz").read_bytes()))
+    expected = without_members((sample / "stopped.txt").read_text())
+    stored, current = sample / "backup.db", tmp_path / "current.db"
     with restored(stored, tmp_path / "first") as cluster:
         assert without_members(read(cluster.endpoints)) == expected
         kvstore(f"--endpoints={cluster.endpoints}", "snapshot", "save", str(current))
@@ -133,92 +148,30 @@ def test_stored_backup_and_a_current_backup_restore_completely(
         assert found["kvs"] == latest["kvs"] == json.loads(kvstore(*query))["kvs"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "commit", ["036e17f", "610a8519", "34926f14", "96ce8cac", "a012ac6f", "631d81da"]
-)
-def test_data_and_backups_of_later_commits(commit, tmp_path, tmp_path_factory):
-    make.main(commit, tmp_path)
-    for name in ("stopped", "killed"):
-        test_stored_data_opens_and_accepts_writes(
-            tmp_path / f"{name}.tar.xz", tmp_path_factory.mktemp(name)
-        )
-    test_stored_backup_and_a_current_backup_restore_completely(
-        tmp_path, tmp_path_factory.mktemp("backup")
-    )
-
-
-def started_at(commit: str, directory: Path, *flags: str) -> Cluster:
-    """Returns a single-member cluster that runs the code of a commit."""
-    cluster = make_cluster(directory, extra=flags)
-    cluster.servers[0].variables = {"PYTHONPATH": str(commits.require(commit, directory / "tree"))}
-    return cluster
-
-
-def upgrade_after_a_crash(cluster: Cluster) -> None:
-    (server,) = cluster.servers
-    server.kill()
-    server.variables = {}
-    server.start()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("commit", ["5ce21e8d", "96ce8cac", "a012ac6f", "631d81da"])
-def test_users_of_earlier_commits(commit, tmp_path):
+@samples("users")
+def test_users(sample: Path) -> None:
     """5ce21e8d is the first commit whose API stores users, in the format of 036e17f."""
-    with started_at(commit, tmp_path) as cluster:
+    with member_with(sample / "killed") as cluster:
         run = partial(kvstore, f"--endpoints={cluster.endpoints}")
-        for command in (
-            "user add root:one",
-            "user add app:two",
-            "role add app",
-            "role grant-permission app readwrite app/ --prefix",
-            "user grant-role app app",
-            "auth enable",
-            "--user=app:two put app/key value",
-        ):
-            run(*command.split())
-        upgrade_after_a_crash(cluster)
         assert run("--user=app:two", "get", "app/key").split() == ["app/key", "value"]
         assert "permission denied" in run("--user=app:two", "get", "other", code=1)
         assert "user name is empty" in run("get", "app/key", code=1)
         assert run("--user=root:one", "user", "list").split() == ["app", "root"]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("commit", ["f6c6a2be", "a012ac6f", "631d81da"])
-def test_encrypted_backups_of_earlier_commits(commit, tmp_path):
-    keys, backups = tmp_path / "keys", tmp_path / "backups"
-    keys.touch(0o600)
-    keys.write_bytes(base64.b64encode(os.urandom(32)))
-    backups.mkdir()
-    flag = f"--encryption-key-file={keys}"
-    with started_at(commit, tmp_path) as cluster:
-        (server,) = cluster.servers
-        make.fill(server.endpoint)
-        expected = without_members(read(server.endpoint))
-        old = sys.executable, "-m", "kvstore.cli.main", f"--endpoints={server.endpoint}"
-        subprocess.check_call(
-            [*old, "snapshot", "save", f"{backups}/", flag],
-            cwd=tmp_path / "tree",
-            env={**os.environ, **server.variables},
-        )
-    assert {each.suffix for each in backups.iterdir()} == {".enc", ".json"}
-    with restored(backups, tmp_path / "new", "--latest", flag) as new:
-        assert without_members(read(new.endpoints)) == expected
+@samples("encrypted")
+def test_encrypted_backups(sample: Path, tmp_path: Path) -> None:
+    expected = without_members((sample / "expected.txt").read_text())
+    flag = f"--encryption-key-file={sample / 'backup.keys'}"
+    assert {each.suffix for each in (sample / "backups").iterdir()} == {".enc", ".json"}
+    with restored(sample / "backups", tmp_path / "new", "--latest", flag) as cluster:
+        assert without_members(read(cluster.endpoints)) == expected
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("commit", ["11453107", "a012ac6f", "631d81da"])
-def test_consul_records_and_snapshots_of_earlier_commits(commit, tmp_path):
+@samples("consul")
+def test_consul_records_and_snapshots(sample: Path, tmp_path: Path) -> None:
     (port,) = free_ports(1)
-
-    def call(method, path, body=None):
-        data = json.dumps(body).encode() if isinstance(body, dict) else body
-        with urlopen(
-            Request(f"http://127.0.0.1:{port}/v1/{path}", data, method=method)
-        ) as response:
-            return response.read()
+    call, flag = partial(consul_call, port), f"--listen-consul=127.0.0.1:{port}"
 
     def check(holder):
         (key,) = json.loads(call("GET", "kv/lock"))
@@ -227,85 +180,60 @@ def test_consul_records_and_snapshots_of_earlier_commits(commit, tmp_path):
         assert (row["Node"]["Address"], row["Service"]["Port"]) == ("10.0.0.1", 80)
         assert [each["Status"] for each in row["Checks"]] == ["warning"]
 
-    flag = f"--listen-consul=127.0.0.1:{port}"
-    with started_at(commit, tmp_path, flag) as cluster:
-        until(lambda: READY in cluster.servers[0].log(), "all listeners are open")
-        node = {"Node": "n", "Address": "10.0.0.1", "Check": {"Name": "disk", "Status": "warning"}}
-        call("PUT", "catalog/register", {**node, "Service": {"Service": "web", "Port": 80}})
-        call("POST", "query", {"Name": "nearest", "Service": {"Service": "web"}})
-        session = json.loads(call("PUT", "session/create", {"TTL": "1h"}))["ID"]
-        call("PUT", f"kv/lock?acquire={session}&flags=7", b"v")
-        snapshot = call("GET", "snapshot")
-        upgrade_after_a_crash(cluster)
+    session = (sample / "session.txt").read_text()
+    with member_with(sample / "killed", flag) as cluster:
+        wait_for_listeners(cluster)
         check(session)
         assert json.loads(call("PUT", f"session/renew/{session}"))[0]["TTL"] == "1h"
-    with make_cluster(tmp_path / "new", extra=[flag]):
-        call("PUT", "snapshot", snapshot)
+    with make_cluster(tmp_path / "new", extra=[flag]) as cluster:
+        wait_for_listeners(cluster)
+        call("PUT", "snapshot", (sample / "consul.snap").read_bytes())
         check(None)  # snapshots omit sessions
 
 
-@pytest.mark.slow
-def test_health_reserve_of_an_earlier_commit(tmp_path):
-    with started_at("a012ac6f", tmp_path) as cluster, Client(cluster.endpoints) as client:
-        (server,) = cluster.servers
-        for name in ("old", "new"):
-            client.registry.register(name, port=80, ttl=3600).release()
-        with Rpc(server.endpoint) as rpc:
-            full = rpc_pb2.AlarmRequest(action="ACTIVATE", memberID=1, alarm=rpc_pb2.NOSPACE)
-            rpc.call("Maintenance", "Alarm", full)
-        client.registry.drain("old")
-        expected = read(server.endpoint)
-        server.kill()
-        shutil.rmtree(server.data_dir / "member/db")  # so that the new code applies the entries
-        server.variables = {}
-        start(server)
-        assert read(server.endpoint) == expected
+@samples("reserve")
+def test_health_reserve(sample: Path) -> None:
+    with closing(member_with(sample / "killed")) as cluster, Client(cluster.endpoints) as client:
+        start(cluster.servers[0])
+        assert read(cluster.endpoints) == (sample / "expected.txt").read_text()
         client.registry.drain("new")
         for name in ("old", "new"):
             assert not any(each.routable for each in client.registry.get_instances(name))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("commit", ["a012ac6f", "631d81da"])
-def test_zookeeper_tree_of_earlier_commits(commit, tmp_path):
+@samples("zookeeper")
+def test_zookeeper_tree_and_session(sample: Path) -> None:
     (port,) = free_ports(1)
-
-    def tree(client):
-        names = client.call(frames.get_children("/app")).texts()
-        replies = {name: client.call(frames.get_data(f"/app/{name}")) for name in names}
-        return {name: it.error or (it.buffer(), it.stat()) for name, it in replies.items()}
-
-    with started_at(commit, tmp_path, f"--listen-zookeeper=127.0.0.1:{port}") as cluster:
-        until(lambda: READY in cluster.servers[0].log(), "all listeners are open")
-        with RawZooKeeper(port) as old:
-            for request in (
-                frames.create("/app"),
-                frames.create("/app/config", b"1"),
-                frames.set_data("/app/config", b"2"),
-                frames.create("/app/private", acl=[(31, "ip", "10.0.0.1")]),
-                frames.create("/app/lock-", flags=frames.EPHEMERAL | frames.SEQUENTIAL),
-            ):
-                assert not old.call(request).error
-            expected = tree(old)
-            upgrade_after_a_crash(cluster)
-        with RawZooKeeper(port, resume=old.session) as new:
-            assert tree(new) == expected and expected["private"] == frames.NO_AUTH
-            created = new.call(frames.create("/app/lock-", flags=frames.SEQUENTIAL))
+    session = frames.Connected(*ast.literal_eval((sample / "session.txt").read_text()))
+    with member_with(sample / "killed", f"--listen-zookeeper=127.0.0.1:{port}") as cluster:
+        wait_for_listeners(cluster)
+        with RawZooKeeper(port, resume=session) as client:
+            found = znodes(client)
+            assert found == (sample / "expected.txt").read_text()
+            assert f"private: {frames.NO_AUTH}\n" in found
+            created = client.call(frames.create("/app/lock-", flags=frames.SEQUENTIAL))
             assert created.text() == "/app/lock-0000000003"
 
 
-@pytest.mark.slow
+@samples("bumped")
+def test_restored_etcd_backup_at_which_an_earlier_version_failed(sample: Path) -> None:
+    """That version fails on the empty records that `--bump-revision` leaves in etcd's database."""
+    found = []
+    for state in ("unused", "crashed"):
+        with member_with(sample / state) as cluster, Client(cluster.endpoints) as client:
+            client.put("a", "first")
+            client.compact(client.put("a", "last").header.revision, physical=True)
+            found.append((client.hash_kv().hash, list(client.get_prefix("").kvs)))
+    assert found[0] == found[1]
+
+
+@samples("secured")
 @pytest.mark.parametrize("source", ["killed", "backup.db"])
-def test_secured_data_of_version_1_0(source, tmp_path):
+def test_secured_data_of_version_1_0(sample, source, tmp_path):
     """The sample has no password or token secret, so a certificate identifies root."""
-    extract(SECURED, tmp_path)
-    sample = tmp_path / "631d81da"
+    (sample,) = sample.iterdir()
     if source == "killed":
-        cluster = make_cluster(tmp_path)
-        (server,) = cluster.servers
-        (sample / source).rename(server.data_dir)
-        server.advertised_peer_port = 41473
-        server.cluster = f"{server.name}={server.peer_url}"
+        cluster = member_with(sample / source, peer_port=41473)
     else:
         cluster = restored(sample / source, tmp_path)
     authority, (plain, tls, zookeeper) = CertificateAuthority(tmp_path / "certs"), free_ports(3)
@@ -359,7 +287,7 @@ def test_secured_data_of_version_1_0(source, tmp_path):
             yield "other is denied"
 
     with cluster:
-        until(lambda: READY in cluster.servers[0].log(), "all listeners are open")
+        wait_for_listeners(cluster)
         run = partial(kvstore, f"--endpoints={cluster.endpoints}")
         assert "user name is empty" in run("get", "leased", code=1)
         lines = [*consul_lines(), *zookeeper_lines()]

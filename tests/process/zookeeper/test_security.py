@@ -20,7 +20,6 @@ from tests.compat.etcd.test_histories import member_flags
 from tests.compat.zookeeper_differential.protocol import Request
 from tests.compat.zookeeper_differential.transcript import OPEN, Session, Transcript
 from tests.process.zookeeper.test_port import Member
-from tests.support import commits
 from tests.support.command import kvstore
 from tests.support.ports import free_ports
 from tests.support.servers import make_cluster
@@ -175,44 +174,6 @@ def test_members_with_lower_limits_serve_the_largest_node(clients: Clients, tmp_
 
 
 @pytest.mark.slow
-def test_refused_until_an_older_member_is_upgraded(
-    security: Security, clients: Clients, tmp_path: Path
-) -> None:
-    cluster, ports = make_cluster(tmp_path, size=3), free_ports(3)
-    new, plain, old = cluster.servers
-    new.extra = (*security.flags(ports[0], *free_ports(1)), "--zookeeper-require-auth=none")
-    plain.extra, old.extra = (tuple(security.tls_flags(n, *free_ports(1))) for n in ports[1:])
-    old.variables = earlier = {"PYTHONPATH": str(commits.require("a012ac6f", tmp_path / "old"))}
-    as_super = ("auth", 0, "digest", SUPER_CREDENTIAL.encode())
-    with cluster:
-        assert clients.open(ports[0]).sasl("ann") == "AuthFailed"
-        assert result(clients.open(ports[0]), as_super) == "AuthFailed"
-        with pytest.raises(ConnectionError):
-            clients.open(ports[0], subject=SUPER_SUBJECT)
-        sessions = [clients.open(port, subject="CN=ann") for port in ports]
-        for session in sessions:
-            for acl in (CREATOR, [(31, "sasl", "ann")], [(31, "x509", "CN=ann")]):
-                assert result(session, ("create", "/a", b"", acl, 0)) == "InvalidACL"
-            session.send(("auth", 0, "digest", b"ann:secret"))
-            (path,) = session.send(("create", "/a", b"", CREATOR, 2))[0].fields
-            assert [each[1] for each in session.send(("getACL", path))[0].fields[0]] == ["digest"]
-        until(lambda: all("member n3 does not report it" in each.log() for each in (new, plain)))
-
-        old.stop()
-        old.variables = {}
-        old.start()
-        until(lambda: clients.open(ports[0]).sasl("ann") == "Ok")
-        owner = clients.open(ports[0], "ann", "CN=ann")
-        assert result(owner, ("create", "/b", b"", CREATOR, 0)) == "Ok"
-        change = ("setData", "/b", b"", -1)
-        assert result(clients.open(ports[2], subject="CN=ann"), change) == "Ok"
-        assert result(clients.open(ports[2]), change) == "NoAuth"
-        old.stop()
-        old.variables = earlier
-        assert old.start(wait=False).wait(60) and "'zookeeper-security'" in old.log()
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("method", ["whole", "to-revision", "subtree"])
 def test_restored_acls_apply(
     method: str, member: Member, security: Security, clients: Clients, tmp_path: Path
@@ -228,10 +189,6 @@ def test_restored_acls_apply(
     if method != "subtree":
         options = [f"--to-revision={created.zxid}"] if method == "to-revision" else []
         kvstore("snapshot", "restore", backup, *options, *member_flags(server))
-        server.variables = {"PYTHONPATH": str(commits.require("a012ac6f", tmp_path / "old"))}
-        with closing(cluster):
-            assert server.start(wait=False).wait(60) and "'zookeeper-security'" in server.log()
-        server.variables = {}
     with cluster:
         owner = clients.open(port, subject="CN=ann")
         assert result(owner, WRITE) == "Ok"

@@ -197,7 +197,7 @@ class CatalogEndpoints:
         checks = await self._checks(body, service_id)
         own = [check for owner, check in checks if owner == service_id]
         owners = {service_id or "", *(each for each, _ in checks)}
-        before, is_agent = self._view.node(name), "AgentTTL" in body
+        is_agent = "AgentTTL" in body
         with self._registrar.keeping_alive(name, owners, (ALIVE,) if is_agent else ()):
             await write_or_shorten(
                 lambda results: self._registrar.on_current_state(
@@ -210,8 +210,6 @@ class CatalogEndpoints:
             node = self._view.node_or_default(name)
             if body.get("ID", "") not in ("", node.id):
                 raise NameReservedError(name)  # between the writes of the node and its check
-            if node is before and node.has_live_agent and checks[0][1].definition.id == ALIVE:
-                note_kind(None)  # the heartbeat of an agent of 1.0.0
         return _TRUE
 
     async def _heartbeat(

@@ -35,7 +35,7 @@ ALIVE: Final = "serfHealth"
 MAINTENANCE: Final = "_node_maintenance"
 TTL_PREFIX: Final = CONSUL_CATALOG_PREFIX + b"ttl/"
 SECRET_HEADER: Final = "X-Kvstore-Node-Secret"
-"""Makes `catalog/register` a heartbeat, which needs no token. Members of 1.0.0 ignore it."""
+"""Makes `catalog/register` a heartbeat, which needs no token."""
 _MARK_DIGITS: Final = 6
 
 
@@ -95,14 +95,12 @@ class ConsulNode(NamedTuple):
 
     def with_attributes(self, new: ConsulNode) -> ConsulNode:
         """Returns this node with the attributes of `new`, retaining its checks and the ID of a live
-        agent. Raises `NameReservedError` if `new` has another ID, except for an upgrade from an
-        agent of 1.0.0, or a rollback to one at the same address."""
-        old_id = agent_id(self.name, "")
+        agent. Raises `NameReservedError` if `new` has another ID, unless the stored one is from an
+        agent of 1.0.0, which may have been upgraded since."""
         is_reserved = (
             self.has_live_agent
             and is_agent_id(self.name, self.id)
-            and self.id != old_id
-            and (new.id, new.address) != (old_id, self.address)
+            and self.id != agent_id(self.name, "")
         )
         if is_reserved and new.id not in ("", self.id):
             raise NameReservedError(self.name)

@@ -31,7 +31,6 @@ from kvstore.frontends.http.api_base import ApiError
 _LOG = logging.getLogger(__name__)
 AGENT_HEADER: Final = "X-Kvstore-Agent"
 """Marks an agent's requests, so that an agent never forwards to itself."""
-_OLD_MEMBER: Final = ("Invalid URL path", "Request decode failed: json: unknown field")
 _AUTHORIZE_BATCH: Final = 64
 """Consul's limit for `internal/acl/authorize`."""
 Resource = tuple[str, str]
@@ -72,7 +71,7 @@ class MemberRequest(NamedTuple):
     """The wait time of a blocking query."""
     timeout_s: float = limits.RESPONSE_TIMEOUT_S
     is_own: bool = False
-    """Whether the agent has composed it, so that only an old member would not understand it."""
+    """Whether the agent has composed it, so that any status but success is an error."""
 
 
 class Members:
@@ -283,8 +282,6 @@ class Members:
 def _failure(request: MemberRequest, response: ApiError) -> Exception:
     """Converts an error response to an OSError if another member should get the request."""
     status, text = response.status, response.text
-    if request.is_own and text.startswith(_OLD_MEMBER):
-        return ConnectionError("this member does not support local agents; upgrade it")
     if text == NO_CLUSTER_LEADER and request.is_idempotent:
         return _NoLeaderError("this member has no leader")
     error = CATALOGUE.get(text)

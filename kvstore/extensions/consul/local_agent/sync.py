@@ -165,8 +165,6 @@ class CatalogSync:
         interval_s = self._ttl_s / HEARTBEATS_PER_TTL
         while True:
             due = self._clock() + interval_s
-            if self._has_lapsed():  # a member of 1.0.0 would displace a successor
-                await self.flush()
             if self.has_joined and self._is_alive():
                 with suppress(ApiError):  # the comparison reports it
                     if not await self._send_node(self._state.node_secret, revives=False):

@@ -5,27 +5,22 @@ delay in the revision that ends the session, and stores it as a record on a new 
 (`kvstore.store.statemachine.leases`). The delay is over when that lease expires.
 
 A lease lasts whole seconds, and starts again under a new leader. Each member therefore also ends
-the delay once it has known of it for long enough. Until all members support the records, that timer
-is all there is, and a restart loses it.
+the delay once it has known of it for long enough. The first lock enables the records.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextlib import suppress
 from typing import Final
 
-from kvstore.errors import EtcdError, detach
+from kvstore.errors import EtcdError
 from kvstore.extensions.consul.limits import LOCK_DELAY_MAX_S
 from kvstore.extensions.consul.model.keys import LOCKS, StoredValue
 from kvstore.store.node.interface import Node
 from kvstore.store.statemachine import LOCK_DELAYS, LostLock
 
-_LOG = logging.getLogger(__name__)
 _RETRY_S: Final = 2.0
-_PEER_TIMEOUT_S: Final = 0.5
-"""Short, because an acquisition may be waiting."""
 
 
 class LockDelays:
@@ -35,11 +30,10 @@ class LockDelays:
         self._node = node
         self._timers: dict[bytes, tuple[LostLock, float]] = {}
         """Each key's latest delay, and its end on the member's monotonic clock."""
-        self._retry_at = 0.0
         node.kv.subscribe(self._on_applied)
 
     async def run(self) -> None:
-        """Enables the records for locks that were acquired while a member did not support them."""
+        """Enables the records for locks that an earlier version has granted without them."""
         while LOCK_DELAYS not in self._node.machine.features:
             await asyncio.sleep(_RETRY_S)
             with suppress(EtcdError):
@@ -49,16 +43,8 @@ class LockDelays:
                     await self.enable()
 
     async def enable(self) -> None:
-        """Enables the records if all members support them."""
-        node = self._node
-        if LOCK_DELAYS not in node.machine.features and node.clock() >= self._retry_at:
-            try:
-                await node.maintenance.features.demand(LOCK_DELAYS, _PEER_TIMEOUT_S)
-            except EtcdError as error:
-                detach(error)
-                level = logging.DEBUG if self._retry_at else logging.WARNING
-                _LOG.log(level, "cannot replicate Consul's lock delays yet: %s", error)
-                self._retry_at = node.clock() + _RETRY_S
+        """Enables the records. Raises EtcdError without a quorum."""
+        await self._node.maintenance.features.demand(LOCK_DELAYS)
 
     def is_delayed(self, key: bytes, record: StoredValue | None) -> bool:
         """Returns whether a key's lock delay is still running."""

@@ -165,8 +165,7 @@ async def _run(
         except NotSupportedError as error:
             raise CliError(
                 f"cannot import through {error.endpoint or 'this member'}: it does not serve "
-                "ZooKeeper's API, or is too old for these options; set --endpoints to upgraded "
-                "members that run with --listen-zookeeper",
+                "ZooKeeper's API; set --endpoints to members that run with --listen-zookeeper",
                 BAD_FEATURE,
             ) from None
         finally:

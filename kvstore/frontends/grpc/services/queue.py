@@ -8,19 +8,9 @@ otherwise block the queue. That undo can be applied long after the client has re
 member, so it spares a key that another call has written, and a call takes over a key that another
 has written before it relies on it.
 
-A member of 1.0.0 grants a retry without a takeover, so alongside one, the first key may be in use
-although it is unchanged. Before it deletes the first key, the undo therefore waits for a quorum and
-queries the members, and it is dropped if one reports 1.0.0. A member that does not respond delays
-it by several seconds.
-
-Outside this rule:
-
-- The key stays until it is unlocked or its lease expires if the member stops before the undo is
-  applied, the call's write times out in the server, the call is canceled as it takes over the first
-  key, or the undo is dropped. It also stays if the client has put it, except for the one case in
-  `QueuePosition._undo`.
-- During an upgrade, a retry with the same lease can lose its key: if 1.0.0 served the first attempt
-  or a waiting Campaign, or if no member of 1.0.0 responds because all are unreachable or upgraded.
+The key stays until it is unlocked or its lease expires if the member stops before the undo is
+applied, the call's write times out in the server, or the call is canceled as it takes over the
+first key. It also stays if the client has put it, except for the one case in `QueuePosition._undo`.
 """
 
 from __future__ import annotations
@@ -174,7 +164,7 @@ class QueuePosition:
             unless_first = request.failure.add().request_txn
             unless_first.compare.append(is_first)
             unless_first.failure.add(request_txn=rpc_pb2.TxnRequest(compare=is_put, success=delete))
-        self._store.submit_undo(request, is_first)
+        self._store.submit_undo(request)
 
 
 async def enqueue(

@@ -292,8 +292,7 @@ class DiskMonitor:
         request = [self._runtime.member_id, problem in self._reported]
         try:
             response = await self._runtime.peer_rpc.call(member_id, problem, request, DISK_CHECK_S)
-            # Older members return no value, and are assumed to reach all others.
-            self._can_spare[member_id] = response is not False
+            self._can_spare[member_id] = response is True
         except EtcdError as error:
             detach(error)
             self._can_spare.pop(member_id, None)

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from mypy_extensions import mypyc_attr
 
 from kvstore import errors
-from kvstore.errors import Code, EtcdError
+from kvstore.errors import EtcdError
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.interfaces import ReadingMember
@@ -44,7 +44,6 @@ from kvstore.store.node.peer_rpc import (
 )
 from kvstore.store.node.results import LeaseTimes
 from kvstore.store.statemachine import Job, StateView
-from kvstore.store.statemachine.features import AUTH
 
 type _KeepAlives = "dict[int, list[Done[int]]]"
 """The callbacks of single keep-alives, by lease ID."""
@@ -61,7 +60,7 @@ class Renewal(NamedTuple):
     """Whether the client's permissions have been checked."""
     revives: bool = True
     """False for an *extension*, which postpones the deadlines, but does not restore the status of
-    an instance that has missed its heartbeat. An older leader responds with UNIMPLEMENTED."""
+    an instance that has missed its heartbeat."""
     wait: bool = True
     """Whether to wait for leases that depend on a log entry. A caller that renews for several
     clients does not, and retries the renewals that are DEFERRED."""
@@ -222,8 +221,6 @@ class LeaseCalls:
         elif self._core.is_leader:
             self._serve(renewal, partial(self._retry_if_deposed, renewal, done))
         else:
-            if renewal.permitted and AUTH not in self._core.machine.features:
-                renewal = renewal._replace(permitted=False)  # Older versions support only RENEW.
             responded = partial(self._forwarded, renewal, done)
             self._node.peer_rpc.submit_to_leader(
                 _method_of(renewal), list(renewal.lease_ids), responded
@@ -242,9 +239,7 @@ class LeaseCalls:
         self, renewal: Renewal, done: Done[list[int]], ttls: Any, error: EtcdError | None
     ) -> None:
         """Completes a renewal with the leader's response."""
-        if error is not None and error.code is Code.UNIMPLEMENTED and not renewal.wait:
-            self.renew(renewal._replace(wait=True), done)  # An older leader always waits.
-        elif error is None and (type(ttls) is not list or len(ttls) != len(renewal.lease_ids)):
+        if error is None and (type(ttls) is not list or len(ttls) != len(renewal.lease_ids)):
             done(None, MALFORMED_RESPONSE)
         else:
             done(ttls, error)

@@ -26,7 +26,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
-from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
+from kvstore.errors import TOO_MANY_REQUESTS, EtcdError, detach
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.interfaces import ClusterMember
 from kvstore.store.node.leases.calls import LeaseCalls, Renewal
@@ -46,7 +46,7 @@ from kvstore.store.statemachine.command import CommandError
 
 _LOG = logging.getLogger(__name__)
 _METHOD: Final = "lease_renew_as"
-"""The request is [encoded identity or None, lease IDs]. Older leaders reject the method."""
+"""The request is [encoded identity or None, lease IDs]."""
 _EXTEND: Final = "lease_extend_as"
 """Like `_METHOD`, for extensions."""
 _LEASE_IDS: Final = range(-(1 << 63), 1 << 63)
@@ -235,15 +235,8 @@ class PendingRenewals:
     async def _send(self, request: list[Any], revives: bool) -> None:
         """Retries only briefly. What is still pending is sent again anyway, and a late renewal
         would revive an instance whose client has stopped since."""
-        if not revives:
-            try:
-                await self._peer_rpc.call_leader(_EXTEND, request, retry_s=_RESEND_S)
-            except EtcdError as error:
-                if error.code is not Code.UNIMPLEMENTED:
-                    raise
-            else:
-                return
-        await self._peer_rpc.call_leader(_METHOD, request, retry_s=_RESEND_S)
+        method = _METHOD if revives else _EXTEND
+        await self._peer_rpc.call_leader(method, request, retry_s=_RESEND_S)
 
     async def _serve(self, request: Any, *, revives: bool) -> None:
         """Renews those of another member's pending leases that its client may renew."""

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 _LOG = logging.getLogger(__name__)
 _METHOD: Final = "can_spare"
-"""Older members reject this RPC, and so prevent automatic defragmentation."""
 
 
 class AutoDefrag:

@@ -57,7 +57,7 @@ async def _clocks_ms(node: Node) -> list[int]:
     """Returns the Unix time of each member that responds."""
     times = []
     for member_id in node.cluster.connected_members:
-        with suppress(EtcdError):  # Older versions do not serve this RPC.
+        with suppress(EtcdError):
             response = await node.peer_rpc.call(member_id, _CLOCK_RPC, None, _CLOCK_TIMEOUT_S)
             times.append(max(0, integer_of(response)))
     return [*times, node.wall_ms()]

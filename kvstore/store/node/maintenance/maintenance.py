@@ -219,7 +219,7 @@ class Maintenance:
         await runtime.copies.run(runtime.opened.files.trim_damaged)
         while True:
             try:
-                return await runtime.snapshots.replace_log()  # Older versions reject its segments.
+                return await runtime.snapshots.replace_log()
             except StorageError as error:
                 _LOG.error("cannot replace the log of the repair with a snapshot yet: %s", error)
             await asyncio.sleep(SNAPSHOT_RETRY_S)

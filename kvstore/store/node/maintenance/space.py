@@ -370,11 +370,7 @@ class SpaceManager:
             await self._node.write_async(CommandKind.ALARM, payload, MEMBER)
 
     async def _enable_feature(self) -> None:
-        """Enables the feature before it is needed, because a member may be down by then.
-
-        If the journal is about to fill the store, members that are down are not asked. One that is
-        too old for the feature then has to be upgraded, which is better than rejecting all writes.
-        """
+        """Enables the feature, unless an alarm has to be cleared first and there is time."""
         node, machine = self._node, self._node.machine
         if SPACE_MANAGEMENT in machine.features or node.clock() < self._demand_at:
             return
@@ -383,13 +379,12 @@ class SpaceManager:
             and machine.journal_bytes > self._reserved_journal_bytes
             and self._quota.charged_bytes > self._quota_bytes * _WARNING_SHARE
         )
-        absent = set(node.cluster.remote_members) - set(node.cluster.connected_members)
         # With the feature, a member that starts later would take its alarm for an operator's.
         has_alarm = self._by_size and any(alarm == NOSPACE for _, alarm in machine.alarms)
-        if (absent or has_alarm) and not is_urgent:
+        if has_alarm and not is_urgent:
             return
         try:
-            await self._features.demand(SPACE_MANAGEMENT, SPACE_CHECK_S, assumed=absent)
+            await self._features.demand(SPACE_MANAGEMENT)
         except EtcdError as error:
             detach(error)
             self._demand_at = node.clock() + 10 * SPACE_CHECK_S

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from typing import Any, Final
 
-from kvstore.errors import Code, EtcdError, detach
+from kvstore.errors import EtcdError, detach
 from kvstore.store.node.data.empty_start import GENESIS, has_run
 from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.lifecycle import MemberRuntime
@@ -113,7 +113,9 @@ class JoinChecker:
     async def _forward_to_leader(self, requester_id: int) -> JoinStatus:
         try:
             async with asyncio.timeout(JOIN_CHECK_TIMEOUT_S):
-                return await self._forward_or_admit(requester_id)
+                response = await self._node.peer_rpc.call_leader(_ADMIT, requester_id)
+            state, term = integers_of(response)
+            return JoinStatus(JoinState.from_wire(state), term, self._node.leader_id)
         except (EtcdError, TimeoutError) as error:
             if isinstance(error, EtcdError):
                 detach(error)
@@ -125,17 +127,6 @@ class JoinChecker:
     @property
     def _undecided(self) -> JoinStatus:
         return JoinStatus(JoinState.UNDECIDED, self._node.term, self._node.leader_id)
-
-    async def _forward_or_admit(self, requester_id: int) -> JoinStatus:
-        try:
-            state, term = integers_of(await self._node.peer_rpc.call_leader(_ADMIT, requester_id))
-            return JoinStatus(JoinState.from_wire(state), term, self._node.leader_id)
-        except EtcdError as error:
-            if error.code is not Code.UNIMPLEMENTED:
-                raise
-            detach(error)
-        # The leader runs an older version without this RPC, but it commits any member's proposal.
-        return await self._admit(requester_id)
 
     async def _admit(self, member_id: int) -> JoinStatus:
         """Commits an entry without the member, which makes anything that it did earlier irrelevant.

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 _LOG = logging.getLogger(__name__)
 _COMMITTED: Final = "committed"
 """The peer RPC that takes the [index, term] of a log's last entry, and returns the last committed
-entry of that log. Earlier versions do not support it."""
+entry of that log."""
 _REMINDER_ROUNDS: Final = 60
 """A removed member that must keep running logs this after five election timeouts, and then every
 this many."""

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 _ENTRIES: Final = "entries"
 """The peer RPC that takes [member, index, term] and returns the committed entries after the index
-as a wire-format `Append`, or None. Earlier versions do not support it."""
+as a wire-format `Append`, or None."""
 
 
 def source_of(learner: int, learners: Sequence[int]) -> int:

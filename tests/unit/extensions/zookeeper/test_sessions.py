@@ -16,7 +16,6 @@ from kvstore.extensions.zookeeper import pipeline, reads
 from kvstore.extensions.zookeeper.reaper import SCAN_INTERVAL_S
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.maintenance import features
 from kvstore.store.statemachine import CommandKind, Job, write_txn
 from kvstore.store.statemachine.znodes import (
     Acl,
@@ -31,7 +30,7 @@ from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.support.zookeeper import frames as zk
 from tests.unit.extensions.zookeeper.sessions import PREFIX, FakeClient, event_of, serving
-from tests.unit.store.node.nodes import forget_logs, running
+from tests.unit.store.node.nodes import forget_logs
 
 
 @pytest.mark.patches
@@ -594,29 +593,6 @@ async def test_a_client_that_does_not_read_is_paused_and_then_closed(
         assert client.closed
         assert not server.connections
         assert server.watches.count == 0
-
-
-@pytest.mark.patches
-@on_loop
-async def test_an_old_member_is_named_until_it_is_upgraded(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    async def unsupported(*_: object) -> tuple[()]:
-        return ()
-
-    async with running(tmp_path, "old") as nodes:
-        monkeypatch.setattr(features.FeatureNegotiator, "_fetch_supported", unsupported)
-        server = ZooKeeperServer(nodes.by_name["old"], PREFIX)
-        server.start()
-        try:
-            await until_async(lambda: "cannot serve ZooKeeper clients yet" in caplog.text)
-            assert "member old does not report it" in caplog.text
-            assert (await FakeClient(server).connect()).closed
-            monkeypatch.undo()
-            await server.tree.ready()
-            assert not (await FakeClient(server).connect()).closed
-        finally:
-            await server.stop()
 
 
 @on_loop

@@ -1,8 +1,4 @@
-"""Tests that a failed Lock or Campaign leaves the queue, but never removes an owner's key.
-
-A member of 1.0.0 grants a retry without writing anything, so alongside one, a key may be in use
-although it is unchanged.
-"""
+"""Tests that a failed Lock or Campaign leaves the queue, but never removes an owner's key."""
 
 import asyncio
 from functools import partial
@@ -14,16 +10,11 @@ from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import rpc_pb2, v3election_pb2
 from kvstore.store.statemachine import CommandKind
-from kvstore.store.statemachine.features import KNOWN
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import get, grant, put, running
 
 LOCK, CAMPAIGN = "/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"
-
-
-async def features_of_1_0(_request):
-    return [name for name, version in KNOWN.items() if version < "1.1"]
 
 
 async def count(node):
@@ -80,18 +71,16 @@ async def follower_alongside(nodes, other):
     """Returns the leader and a follower. The third member is as `other` describes."""
     leader = await nodes.leader_of_all()
     member, third = (node for node in nodes.by_name.values() if node is not leader)
-    if other == "old":
-        third.cluster.register_rpc("features", features_of_1_0)
-    elif other == "stopped":
+    if other == "stopped":
         await third.stop()
     return leader, member, third
 
 
 @pytest.mark.parametrize("path", [LOCK, CAMPAIGN])
-@pytest.mark.parametrize("other", ["old", "new", "stopped"])
+@pytest.mark.parametrize("other", ["running", "stopped"])
 @pytest.mark.parametrize("is_first", [False, True])
 @on_loop
-async def test_undo_spares_only_the_first_key_alongside_1_0(tmp_path, path, other, is_first):
+async def test_undo_deletes_the_key(tmp_path, path, other, is_first):
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, member, _ = await follower_alongside(nodes, other)
         waiter = await start_waiter(member, path)
@@ -99,14 +88,14 @@ async def test_undo_spares_only_the_first_key_alongside_1_0(tmp_path, path, othe
         if is_first:
             await release(leader)
         member.write(*undo)
-        await asyncio.sleep(15 if is_first and other == "stopped" else 0.5)
-        assert await count(leader) == (0 if is_first and other != "old" else 1)
+        await asyncio.sleep(0.5)
+        assert await count(leader) == (0 if is_first else 1)
 
 
 @pytest.mark.parametrize("path", [LOCK, CAMPAIGN])
-@pytest.mark.parametrize(("other", "keys_left"), [("old", 1), ("new", 0), ("stopped", 0)])
+@pytest.mark.parametrize("other", ["running", "stopped"])
 @on_loop
-async def test_retried_undo_is_dropped_alongside_1_0(tmp_path, path, other, keys_left):
+async def test_rejected_undo_is_retried(tmp_path, path, other):
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, member, _ = await follower_alongside(nodes, other)
         waiter = await start_waiter(member, path)
@@ -114,16 +103,15 @@ async def test_retried_undo_is_dropped_alongside_1_0(tmp_path, path, other, keys
         await release(leader)
         done(None, TOO_MANY_REQUESTS)
         await asyncio.sleep(15)
-        assert await count(leader) == keys_left
+        assert await count(leader) == 0
 
 
-@pytest.mark.parametrize(("other", "keys_left"), [("old", 1), ("new", 0)])
 @pytest.mark.parametrize("partition_s", [0, 30])
 @on_loop
-async def test_undo_after_no_leader(tmp_path, other, keys_left, partition_s):
+async def test_undo_after_no_leader(tmp_path, partition_s):
     """The connection to the third member returns after the one to the leader."""
     async with running(tmp_path, "a", "b", "c") as nodes:
-        leader, member, third = await follower_alongside(nodes, other)
+        leader, member, third = await follower_alongside(nodes, "running")
         waiter = await start_waiter(member, LOCK)
         nodes.network.isolate(member.member_id)
         with pytest.raises(EtcdError, match="no leader"):
@@ -135,7 +123,7 @@ async def test_undo_after_no_leader(tmp_path, other, keys_left, partition_s):
         await asyncio.sleep(3)
         nodes.network.cuts.clear()
         await asyncio.sleep(15)
-        assert await count(leader) == keys_left
+        assert await count(leader) == 0
 
 
 @on_loop

@@ -121,24 +121,14 @@ async def test_token_is_valid_on_all_members_until_they_restart(tmp_path: Path) 
 
 
 @on_loop
-async def test_adding_users_requires_every_member_to_support_auth(tmp_path: Path) -> None:
+async def test_the_first_user_needs_only_a_quorum(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
-        leader = await nodes.leader()
-        old = next(node for node in nodes.by_name.values() if node is not leader)
-        await until_async(lambda: old.machine.members[old.member_id].name)
-
-        async def old_version_features(_request: Any) -> list[str]:
-            return []
-
-        old.cluster.register_rpc("features", old_version_features)
+        leader = await nodes.leader_of_all()
+        follower, stopped = (node for node in nodes.by_name.values() if node is not leader)
+        await stopped.stop()
         await leader.users.change(AuthChange.DISABLE, b"", None)
-        with pytest.raises(EtcdError) as refused:
-            await change(leader, AuthChange.USER_ADD, name="root")
-        assert refused.value.code is Code.FAILED_PRECONDITION
-        assert f"member {old.config.name} does not report it" in refused.value.message
         assert not leader.machine.features
-        old.cluster.register_rpc("features", old.maintenance.features._list_supported)
-        await change(old, AuthChange.USER_ADD, name="root")
+        await change(follower, AuthChange.USER_ADD, name="root")
         await put(leader, b"a")
         assert "auth" in leader.machine.features
         assert list(leader.users.state.users) == ["root"]

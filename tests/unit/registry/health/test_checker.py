@@ -11,21 +11,16 @@ from unittest.mock import patch
 import aiohttp  # noqa: F401 - preloaded so that the first check does not time out
 import pytest
 
-from kvstore.errors import EtcdError
 from kvstore.model.checks.spec import Check, HttpProbe, TcpProbe
 from kvstore.model.checks.target_policy import network
 from kvstore.model.instances import Instance, Status, encode
 from kvstore.model.limits import VALUE_BYTES_MAX
 from kvstore.model.names import (
-    EXTENDED_CHECKERS_PREFIX,
-    TLS_CHECKERS_PREFIX,
     InstanceName,
-    checker_key,
 )
 from kvstore.registry import limits
 from kvstore.registry.health.checker import HealthChecker
 from kvstore.registry.registry import Registry
-from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import (
@@ -270,39 +265,6 @@ async def test_starting_instance_is_up_once_every_check_passes(tmp_path: Path) -
         assert status(leader) is Status.STARTING
         server.status = 200
         await until_async(lambda: status(leader) is Status.UP)
-
-
-@pytest.mark.parametrize(
-    ("target", "prefix"), [("", TLS_CHECKERS_PREFIX), (":{}", EXTENDED_CHECKERS_PREFIX)]
-)
-@on_loop
-async def test_checks_run_only_on_members_that_support_them(
-    tmp_path: Path, target: str, prefix: bytes
-) -> None:
-    async with (
-        service() as server,
-        registry_cluster(tmp_path, "a", "b", check_networks=LOOPBACK) as cluster,
-    ):
-        probe = TcpProbe(target.format(server.port), use_tls=True)
-        tls = Check(probe, interval_s=1.0, timeout_s=0.9, unhealthy_after=1)
-        leader = await cluster.leader()
-        old, new = cluster.registries["a"], cluster.registries["b"]
-        both = {old.node.member_id, new.node.member_id}
-        await until_async(lambda: leader.catalog.checkers == leader.catalog.tls_checkers == both)
-        # older versions do not write this key
-        unknown = checker_key(old.node.member_id, prefix)
-        await leader.node.kv.write_batch_async(
-            [BatchItem(unknown, ANY_REVISION, BatchAction.DELETE)]
-        )
-        for number in range(1, 9):
-            await leader.service.register(checked(server.port, number, checks=(tls,)))
-        await until_async(lambda: len(health_checker(new)._assignments) == 8)
-        await until_async(lambda: not health_checker(old)._assignments)
-        await until_async(lambda: status(leader) is Status.DOWN)  # the target does not support TLS
-        await health_checker(new).stop()
-        await until_async(lambda: leader.catalog.checkers == {old.node.member_id})
-        with pytest.raises(EtcdError, match="no member that runs checks supports"):
-            await leader.service.register(checked(server.port, 9, checks=(tls,)))
 
 
 @pytest.mark.integration

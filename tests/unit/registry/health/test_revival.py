@@ -82,16 +82,11 @@ async def test_a_canceled_report_does_not_keep_the_instance(tmp_path):
             assert statuses(changes) == [Status.DOWN, None]
 
 
-@pytest.mark.parametrize("older_leader", [False, True])
 @pytest.mark.parametrize("request_", ["report", "register"])
 @on_loop
-async def test_repeating_a_problem_is_a_heartbeat(tmp_path, request_, older_leader):
+async def test_repeating_a_problem_is_a_heartbeat(tmp_path, request_):
     async with registry_cluster(tmp_path, "a", "b") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
-        if older_leader:
-            handlers = runtime_of(leader.node)._rpc_handlers
-            for method in [each for each in handlers if "extend" in each]:
-                del handlers[method]
         service = follower.service
         instance = payment(1, ttl_s=2, grace_s=60, reported=Status.DEGRADED)
         lease = (await service.register(instance)).entry.lease

@@ -117,20 +117,19 @@ async def test_bulk_connection_is_reestablished_independently(
 
 @pytest.mark.patches
 @on_loop
-async def test_a_peer_of_an_older_version_gets_everything_on_one_connection(
+async def test_a_peer_that_rejects_the_bulk_connection_gets_everything_on_the_main_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class OldPurpose(IntEnum):
+    class WithoutBulk(IntEnum):
         PEER = 1
         SNAPSHOT = 2
 
-    monkeypatch.setattr(server, "Purpose", OldPurpose)
+    monkeypatch.setattr(server, "Purpose", WithoutBulk)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         sent = [append(1, 2, 300_000, index) for index in range(1, 20)]
         one.peers.send(2, [heartbeat(1, 2), *sent])
         await until_async(lambda: len(two.messages()) == 20)
         assert two.messages() == [heartbeat(1, 2), *sent]
-        assert await one.peers._links[2].window() is None
         path = snapshot_file(tmp_path / "out", 3 * 1024**2)
         assert await one.peers.send_snapshot(2, announcement(), path)
 

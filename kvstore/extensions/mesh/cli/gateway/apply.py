@@ -15,7 +15,6 @@ from kvstore.cli.interface import INVALID_INPUT, CliError, ServiceCommand, Sessi
 from kvstore.cli.service_output.interface import print_notes, print_result
 from kvstore.extensions.mesh.cli.arguments import files_option, read_files
 from kvstore.extensions.mesh.cli.gateway.group import (
-    call_if_supported,
     gateway,
     unacknowledged_warning,
 )
@@ -57,7 +56,7 @@ def apply(session: Session, /, files: tuple[str, ...], dry_run: bool) -> None:
     clients = [each for file in manifests for each in file.clients]
     if not plans and not clients:
         raise CliError("nothing was applied: the input contains no plans or clients", INVALID_INPUT)
-    response = call_if_supported(session, client.gateway.apply(plans, clients, dry_run=dry_run))
+    response = session.call(client.gateway.apply(plans, clients, dry_run=dry_run))
     print_result(
         session, _to_json(response), "\n".join(_lines(response, "would be " if dry_run else ""))
     )

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 import click
 
-from kvstore.cli.interface import ClientGroup, CliError, Session
-from kvstore.client.call import Unary
-from kvstore.errors import Code, EtcdError
+from kvstore.cli.interface import ClientGroup
 
 
 @click.group(
@@ -22,19 +19,6 @@ from kvstore.errors import Code, EtcdError
 )
 def gateway() -> None:
     """Run the API gateway and manage its API keys and usage plans."""
-
-
-def call_if_supported(session: Session, operation: Unary[Any]) -> Any:
-    """Calls an RPC that older members lack, and explains an UNIMPLEMENTED error."""
-    try:
-        return session.call(operation)
-    except EtcdError as error:
-        if error.code is not Code.UNIMPLEMENTED:
-            raise
-        raise CliError(
-            "this member's version does not support the operation; nothing was changed. Upgrade "
-            "all members first"
-        ) from None
 
 
 def unacknowledged_warning(members: Iterable[int]) -> Iterator[str]:

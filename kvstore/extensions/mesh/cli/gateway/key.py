@@ -22,7 +22,6 @@ from kvstore.cli.service_output.interface import (
     print_result,
 )
 from kvstore.extensions.mesh.cli.gateway.group import (
-    call_if_supported,
     gateway,
     unacknowledged_warning,
 )
@@ -66,9 +65,7 @@ def create(session: Session, /, name: str, plan: str, source: str | None) -> Non
     The key is printed only once. The cluster stores only its SHA-256 hash.
     """
     if source is not None:
-        response = call_if_supported(
-            session, client.gateway.import_key(name, plan, _read_key(source))
-        )
+        response = session.call(client.gateway.import_key(name, plan, _read_key(source)))
         message = f"Imported the key of {response.client} with plan {response.plan}"
         print_result(session, {"client": response.client, "plan": response.plan}, message)
     else:

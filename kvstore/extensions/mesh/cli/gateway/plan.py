@@ -12,7 +12,6 @@ from kvstore import client
 from kvstore.cli.interface import ServiceGroup, Session, bad_args
 from kvstore.cli.service_output.interface import TableView, print_notes, print_result
 from kvstore.extensions.mesh.cli.gateway.group import (
-    call_if_supported,
     gateway,
     unacknowledged_warning,
 )
@@ -95,7 +94,7 @@ def set_(
     operation = client.gateway.set_plan(
         name, services=services, quotas=_parse_quotas(quotas), **limits
     )
-    response = call_if_supported(session, operation)
+    response = session.call(operation)
     print_result(
         session,
         plan_json(response.plan),

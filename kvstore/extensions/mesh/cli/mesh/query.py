@@ -251,8 +251,6 @@ def explain(session: Session, /, service: str, namespace: str, caller: str, **op
     request = request_of(options)
     operation = client.mesh.explain(service, caller, namespace=namespace, request=request)
     response = call_registry(session, operation)
-    if request is not None and not response.verdicts:
-        raise CliError("cannot evaluate the request: the member is too old; upgrade it", ERROR)
     if session.output_format == "json":
         show_json(message_to_dict(response))
         return

@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 
 from kvstore import client
-from kvstore.cli.interface import BAD_FEATURE, DURATION, ERROR, CliError, Session, bad_args
+from kvstore.cli.interface import DURATION, ERROR, CliError, Session, bad_args
 from kvstore.cli.service_output.interface import (
     Cell,
     call_registry,
@@ -117,8 +117,6 @@ def _get(session: Session, name: Name, namespace: str) -> Any:
     resource = call_registry(session, operation).documents[0]
     if resource.name.kind not in _TYPES_BY_KIND:
         raise bad_args(f"{views.title(resource.name)} has no status to wait for")
-    if not resource.generation:
-        raise CliError("cannot get the status: the member is too old; upgrade it", BAD_FEATURE)
     return resource
 
 

@@ -171,16 +171,6 @@ async def test_only_its_own_agent_takes_over_a_live_node_of_1_0(tmp_path, is_upg
             assert (await node(api))["ID"] == (sync.node.id if is_upgraded else old_id)
 
 
-@pytest.mark.parametrize(("address", "status"), [("10.0.0.1", 200), ("10.0.0.2", 409)])
-@on_loop
-async def test_an_agent_of_1_0_replaces_a_live_one_only_at_its_address(tmp_path, address, status):
-    async with serving(tmp_path) as api:
-        body = {**NODE, "ID": agent_id("host", "secret"), "AgentTTL": "1h"}
-        await api.put("catalog/register", body)
-        body |= {"ID": agent_id("host", ""), "Address": address}
-        assert (await api.request("PUT", "catalog/register", body)).status == status
-
-
 @on_loop
 async def test_a_secret_does_not_update_the_check_of_a_service(tmp_path):
     async with serving(tmp_path) as api:

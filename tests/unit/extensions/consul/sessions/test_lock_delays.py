@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from kvstore.extensions.consul.model.keys import DELAYS, lease_of
+from kvstore.extensions.consul.sessions.lock_delays import LockDelays
 from kvstore.extensions.consul.storage import Leases
-from kvstore.store.node.maintenance import features
 from kvstore.store.statemachine import write_txn
 from kvstore.store.statemachine.features import LOCK_DELAYS
 from tests.support.event_loops import on_loop
@@ -70,12 +70,10 @@ async def test_delay_is_not_rounded_up_and_is_not_stored_if_zero(tmp_path):
 
 @pytest.mark.patches
 @on_loop
-async def test_delay_holds_until_and_after_all_members_support_it(tmp_path, monkeypatch):
+async def test_locks_that_were_granted_without_the_feature_keep_their_delays(tmp_path, monkeypatch):
     monkeypatch.setattr(write_txn, "CHANGES_MAX", 0)  # Every watch falls behind.
-    known = features.KNOWN
-    monkeypatch.setattr(
-        features, "KNOWN", type("Old", (dict,), {"__iter__": lambda _: iter(())})(known)
-    )
+    enable = LockDelays.enable
+    monkeypatch.setattr(LockDelays, "enable", lambda _self: asyncio.sleep(0))
     async with serving(tmp_path) as api:
         node = node_of(api)
         first, second, waiter = [await session(api, LockDelay="8s") for _ in range(3)]
@@ -85,7 +83,7 @@ async def test_delay_holds_until_and_after_all_members_support_it(tmp_path, monk
         assert not await acquire(api, "a", waiter)
         assert await keys(node, DELAYS) == set()
 
-        monkeypatch.setattr(features, "KNOWN", known)
+        monkeypatch.setattr(LockDelays, "enable", enable)
         await until_async(lambda: LOCK_DELAYS in node.machine.features)
         await api.put(f"session/destroy/{second}")
         assert await keys(node, DELAYS) == {DELAYS + b"b"}

@@ -13,7 +13,6 @@ from kvstore.extensions.mesh.envoy.push_context import PushContext
 from kvstore.extensions.mesh.explain import explain
 from kvstore.extensions.mesh.explain.request import Request
 from kvstore.extensions.mesh.policy.policies import Policies
-from kvstore.extensions.mesh.services import messages as mesh_messages
 from kvstore.model.instances import Instance
 from kvstore.model.names import ValidationError
 from tests.support.in_process.member_thread import MemberThread, member_thread
@@ -133,15 +132,6 @@ def test_invalid_options(member: MemberThread, arguments: str, error: str) -> No
 def test_a_request_has_a_size_limit() -> None:
     with pytest.raises(ValidationError, match="request is too large"):
         Request(headers={"x-large": "x" * 70_000})
-
-
-def test_an_older_member_does_not_silently_ignore_the_request(
-    member: MemberThread, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(mesh_messages, "concrete_request", lambda *_: None)
-    result = member.type("mesh explain payment --path /admin")
-    assert result.exit_code != 0
-    assert "the member is too old" in result.output
 
 
 @pytest.mark.parametrize(

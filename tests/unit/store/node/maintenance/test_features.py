@@ -1,4 +1,4 @@
-"""Tests that the leader enables a feature only after every member reports support for it."""
+"""Tests that the leader enables a feature only if every member supports it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ import pytest
 from kvstore.errors import Code, EtcdError
 from kvstore.store.node.errors import StopKind
 from kvstore.store.node.maintenance import maintenance
-from kvstore.store.statemachine.features import KNOWN, ZOOKEEPER
+from kvstore.store.node.membership.peer_version import version_rejection
+from kvstore.store.statemachine.features import BASELINE, KNOWN, PRIVATE_DATA
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
@@ -65,7 +66,7 @@ async def test_member_that_is_removed_during_the_query_does_not_block_a_feature(
             return []
 
         old.cluster.register_rpc("features", old_version_handler)
-        demand = asyncio.create_task(leader.maintenance.features.demand(ZOOKEEPER))
+        demand = asyncio.create_task(leader.maintenance.features.demand(PRIVATE_DATA))
         await asked.wait()
         await runtime_of(leader).swaps.defragment()  # replaces the state machine
         if is_removed:
@@ -73,7 +74,40 @@ async def test_member_that_is_removed_during_the_query_does_not_block_a_feature(
         answer.set()
         with nullcontext() if is_removed else pytest.raises(EtcdError, match="does not report it"):
             await demand
-        assert (ZOOKEEPER in leader.machine.features) is is_removed
+        assert (PRIVATE_DATA in leader.machine.features) is is_removed
+
+
+@on_loop
+async def test_features_of_the_previous_release_need_only_a_quorum(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader = await nodes.leader_of_all()
+        follower, stopped = (node for node in nodes.by_name.values() if node is not leader)
+        await stopped.stop()
+        for name in BASELINE:
+            await follower.maintenance.features.demand(name)
+        with pytest.raises(EtcdError, match=f"member {stopped.config.name} does not report it"):
+            await follower.maintenance.features.demand(PRIVATE_DATA)
+        assert follower.machine.features.keys() == BASELINE
+
+
+@pytest.mark.parametrize("supported", [None, ["auth"], sorted(BASELINE)])
+@on_loop
+async def test_a_peer_that_lacks_such_a_feature_is_rejected(
+    tmp_path: Path, supported: list[str] | None
+) -> None:
+    async def handler(_request: Any) -> list[str]:
+        if supported is None:
+            raise EtcdError(Code.UNIMPLEMENTED, "unknown peer method 'features'")
+        return supported
+
+    async with running(tmp_path, "a", "b") as nodes:
+        await nodes.leader_of_all()
+        node, peer = nodes.by_name.values()
+        peer.cluster.register_rpc("features", handler)
+        rejection = await version_rejection(node.peer_rpc, peer.member_id)
+        assert ("upgrade all members to 1.1.0" in rejection) == (supported != sorted(BASELINE))
+        await peer.stop()
+        assert not await version_rejection(node.peer_rpc, peer.member_id)
 
 
 @on_loop

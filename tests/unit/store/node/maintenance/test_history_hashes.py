@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
-from kvstore.errors import Code, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import CommandKind
@@ -65,28 +63,6 @@ async def test_members_agree_on_a_hash_first_requested_after_compaction(tmp_path
         await swept(members)
         hashes = [(await node.maintenance.hashes.at(revision))[1:] for node in members]
         assert hashes == hashes[:1] * 3
-
-
-@on_loop
-async def test_older_member_without_the_hash_method_raises_no_corruption_alarm(
-    tmp_path: Path,
-) -> None:
-    async with running(tmp_path, "a", "b", "c") as nodes:
-        members, revision = await three_versions(nodes)
-        leader = await nodes.leader()
-        old = next(node for node in members if node is not leader)
-
-        async def unknown(_request: Any) -> Any:
-            raise EtcdError(Code.UNIMPLEMENTED, "unknown peer method 'hash_asked'")
-
-        old.cluster.register_rpc("hash_asked", unknown)
-        before = await leader.maintenance.hashes.at(revision)
-        await compact(leader, revision)
-        await swept(members)
-        assert await leader.maintenance.hashes.at(revision) == before
-        await leader.maintenance.corruption_checker.run()
-        assert leader.maintenance.corruption_checker.equal == 2
-        assert leader.status.alarms() == []
 
 
 @on_loop
