@@ -70,7 +70,6 @@ nav:
           - how-to/helm.md
           - how-to/operations.md
           - how-to/upgrade.md
-          - how-to/upgrade-development-builds.md
           - how-to/production-checklist.md
           - how-to/cluster-membership.md
           - how-to/backup-and-restore.md

@@ -227,6 +227,43 @@ def test_restored_etcd_backup_at_which_an_earlier_version_failed(sample: Path) -
     assert found[0] == found[1]
 
 
+@samples("data")
+@pytest.mark.parametrize("state", ["clean", "killed"])
+def test_commands_print_what_they_did_with_the_release(sample, state, tmp_path):
+    """The sample has no passwords, so certificates identify its users."""
+    (sample,) = sample.iterdir()
+    cluster = member_with(sample / state, peer_port=21380)
+    (server,) = cluster.servers
+    assert check_data_dir(server.data_dir).clean
+    authority, url = CertificateAuthority(tmp_path / "certs"), f"https://{server.endpoint}"
+    own = authority.issue("server")
+    server.extra = (
+        *(f"--listen-client-urls={url}", f"--cert-file={own.cert}", f"--key-file={own.key}"),
+        *(f"--trusted-ca-file={authority.file}", "--client-cert-auth"),
+    )
+    users = {name: authority.issue(name) for name in ("root", "al")}
+
+    def run(line, expected):
+        command, _, name = line.partition(", as ")
+        user, words = users[name or "root"], command.split()
+        identity = f"--cacert={authority.file}", f"--cert={user.cert}", f"--key={user.key}"
+        if words[0] == "put":
+            words.append("value")
+        code = int(expected.startswith("Error: "))
+        output = kvstore(f"--endpoints={url}", *identity, *words, code=code)
+        if words[-1] == "json":  # The sample has only the fields that do not vary.
+            fields = json.loads(expected.splitlines()[0])
+            rows = [{field: row[field] for field in fields} for row in json.loads(output)]
+            output = "\n".join(json.dumps(row, sort_keys=True) for row in rows)
+        return re.sub(r'(?m)^"(ClusterID|MemberID|Revision|RaftTerm|Lease)" .*\n', "", output)
+
+    commands = re.split(r"(?m)^\$ ", (sample / "expected.txt").read_text())[1:]
+    assert commands
+    with cluster:
+        for line, _, expected in (each.partition("\n") for each in commands):
+            assert run(line, expected).strip() == expected.strip(), line
+
+
 @samples("secured")
 @pytest.mark.parametrize("source", ["killed", "backup.db"])
 def test_secured_data_of_version_1_0(sample, source, tmp_path):

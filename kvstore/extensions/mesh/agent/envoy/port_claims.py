@@ -11,8 +11,6 @@ of the network namespace can see it, and it expires with the last process that h
     kvstore-private/PORT/ID      an application's port, or its sidecar's `http_proxy` port
     kvstore-public/IP:PORT/ID    a listener that applies policies to all of its clients
     kvstore-guard/ID             a transparent agent; connecting makes it reread the claims
-    kvstore-sidecar/IP:PORT      the lock of any listener
-    (`kvstore.extensions.mesh.agent.envoy.addresses`)
 """
 
 from __future__ import annotations
@@ -46,7 +44,7 @@ CONFIRMED: Final = b"+"
 _FIREWALL: Final = "kvstore-guard/"
 _NAME: Final = re.compile(rb" @(kvstore-[!-~]+)$", re.MULTILINE)
 _CLAIM: Final = re.compile(
-    r"kvstore-(private|public|sidecar)/(?:\[?([0-9a-fA-F.:]+)\]?:)?([0-9]{1,5})(?:/[0-9a-f]+)?"
+    r"kvstore-(private|public)/(?:\[?([0-9a-fA-F.:]+)\]?:)?([0-9]{1,5})(?:/[0-9a-f]+)?"
 )
 PORT_MAX: Final = 65_535
 _PEER: Final = struct.Struct("=iII")  # struct ucred
@@ -162,14 +160,9 @@ def socket_names() -> set[str]:
 
 
 def parse_claims(names: Iterable[str]) -> HostPorts:
-    """Interprets socket names, and ignores malformed ones: any local user can bind a name.
-
-    A locked loopback address is private unless it is claimed as public. This covers the proxy
-    ports of older agents, which publish locks but no claims.
-    """
+    """Interprets socket names, and ignores malformed ones: any local user can bind a name."""
     private: set[int] = set()
     public: set[tuple[str, int]] = set()
-    locked: set[tuple[str, int]] = set()
     for match in filter(None, map(_CLAIM.fullmatch, names)):
         kind, port = match[1], int(match[3])
         if not 0 < port <= PORT_MAX:
@@ -181,14 +174,6 @@ def parse_claims(names: Iterable[str]) -> HostPorts:
             ip = ipaddress.ip_address(match[2] or "")
         except ValueError:
             continue
-        if kind == "public" and not ip.is_unspecified:
+        if not ip.is_unspecified:
             public.add((str(ip), port))
-        elif kind == "sidecar" and ip.is_loopback and not _is_outbound(ip):
-            locked.add((str(ip), port))
-    private.update(port for _, port in locked - public)
     return HostPorts(frozenset(private), frozenset(each for each in public if each[1] in private))
-
-
-def _is_outbound(ip: ipaddress.IPv4Address | ipaddress.IPv6Address) -> bool:
-    first, last = SIDECAR_ADDRESSES
-    return isinstance(ip, ipaddress.IPv4Address) and first <= ip <= last

@@ -17,20 +17,6 @@ from tests.support.event_loops import run_simulated
 from tests.support.ports import free_ports
 
 
-def test_locks_of_older_agents_are_private_on_loopback() -> None:
-    found = parse_claims(
-        (
-            "kvstore-sidecar/127.0.0.1:40001",  # a proxy port
-            "kvstore-sidecar/[::1]:40002",
-            "kvstore-sidecar/10.0.0.5:18080",  # an inbound listener
-            "kvstore-sidecar/127.83.12.2:5432",  # blocked by address; the host's 5432 stays open
-            "kvstore-sidecar/127.0.0.1:18081",
-            "kvstore-public/127.0.0.1:18081/0a",
-        )
-    )
-    assert found == HostPorts(frozenset((40001, 40002)))
-
-
 def test_a_sidecar_may_have_the_port_of_an_application_on_another_address() -> None:
     found = parse_claims(("kvstore-private/8080/0a", "kvstore-public/fd00::5:8080/0b"))
     *_, exempt, ipv4, ipv6 = host_rules(["10.0.0.5/32", "fd00::5/128"], found, [8080]).splitlines()
