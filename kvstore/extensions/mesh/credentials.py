@@ -19,9 +19,7 @@ from kvstore.extensions.mesh.names import ROOT_NAMESPACE
 
 _DIRECTORY_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
 _NAMESPACED: Final = "namespaced"
-"""The first part of an SDS name. Older members start every name with another word, so a crafted
-`credentialName` that they pass on cannot claim a namespace."""
-_LEGACY_CA: Final = "authorities"
+"""The first part of an SDS name that an agent serves."""
 
 
 def is_directory_name(name: str) -> bool:
@@ -51,7 +49,6 @@ class Credential(NamedTuple):
 
     use: CredentialUse
     namespace: str
-    """Empty in requests from older members, which get only the flat layout."""
     name: str = ""
     files: tuple[str, ...] = ()
     """Instead of a name: the certificate and the key, or the CA bundle and an optional CRL."""
@@ -99,22 +96,17 @@ class Credential(NamedTuple):
         return "|".join((_NAMESPACED, *(quote(part, errors="replace") for part in parts)))
 
     @property
-    def legacy_sds_name(self) -> str:
-        """The name for agents that know no namespaces."""
-        kind = _LEGACY_CA if self.use.is_ca else CredentialUse.CERTIFICATE
-        return "|".join((kind, *(self.files or (self.name,))))
+    def paths_sds_name(self) -> str:
+        """The name under which an Envoy without an agent requests the paths from a member."""
+        kind = "authorities" if self.use.is_ca else CredentialUse.CERTIFICATE
+        return "|".join((kind, *self.files))
 
     @classmethod
     def from_sds_name(cls, text: str) -> Credential:
-        """Parses either form of SDS name. Raises ValueError."""
-        kind, *parts = text.split("|")
-        if kind == _NAMESPACED:
-            word, namespace, *parts = map(unquote, parts)
-            use = CredentialUse(word)
-        else:
-            use = CredentialUse.ISTIO_CA if kind == _LEGACY_CA else CredentialUse(kind)
-            namespace = ""
-        if len(parts) not in (1, 2):
+        """Parses an `sds_name`. Raises ValueError."""
+        kind, word, namespace, *parts = map(unquote, text.split("|"))
+        use = CredentialUse(word)
+        if kind != _NAMESPACED or len(parts) not in (1, 2):
             raise ValueError(f"invalid secret name {text!r:.100}")
         return (
             cls(use, namespace, parts[0]) if len(parts) == 1 else cls(use, namespace, "", (*parts,))

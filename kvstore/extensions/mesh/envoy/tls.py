@@ -103,8 +103,7 @@ def custom_tls(
     if ca and (client.secrets or ca.name):
         combined = common.combined_validation_context
         combined.default_validation_context.match_typed_subject_alt_names.extend(map(named, names))
-        name = ca.sds_name if client.secrets else ca.legacy_sds_name
-        trusted = agent_secret(client.secrets or client.credentials, name)
+        trusted = agent_secret(client.secrets or client.credentials, ca.sds_name)
         combined.validation_context_sds_secret_config.CopyFrom(trusted)
     elif not tls.insecure_skip_verify:
         checked = common.validation_context

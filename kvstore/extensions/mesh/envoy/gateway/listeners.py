@@ -215,7 +215,7 @@ class _Chains:
         addresses = (self._port.own, *client.gateway.listen)
         own = next((each for each in addresses if each and each.is_secure), None)
         protocols = _HTTP if bound.is_http else ()
-        namespace = bound.gateway.name.namespace if client.secrets else ""
+        namespace = bound.gateway.name.namespace
         return downstream_tls(
             tls, own, protocols, client.credentials, client.gateway.files, namespace
         )

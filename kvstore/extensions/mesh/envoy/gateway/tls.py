@@ -60,14 +60,14 @@ def downstream_tls(
 
     `credentials` is the SDS cluster for named credentials, and `files` the one for file paths.
     `own` supplies the gateway's default certificate, which is used if there is no other.
-    `namespace` is that of the resource, or empty if the agent does not support namespaces.
+    `namespace` is that of the resource.
     """
 
     def secret(credential: Credential | None) -> SdsSecretConfig | None:
         if credential is None or not (credential.files or credentials):
             return None
         cluster = files if credential.files else credentials
-        name = credential.sds_name if namespace and cluster else credential.legacy_sds_name
+        name = credential.sds_name if cluster else credential.paths_sds_name
         return _secret(name, cluster)
 
     certificates = [*filter(None, map(secret, tls.server_credentials(namespace)))]

@@ -56,9 +56,6 @@ def test_a_namespace_has_only_its_own_keys(tmp_path: Path) -> None:
         Credential(CERTIFICATE, "bank", "../shop/private"): "",
         Credential(CA, "shop", "web"): "shop/web",
         Credential(ISTIO_CA, "shop", "web"): "shop/web-cacert",
-        # Older members pass any credentialName through.
-        Credential.from_sds_name("certificate|shop/private"): "",
-        Credential.from_sds_name("certificate|web"): "web",
     }
     assert {each: store.directory_of(each) for each in expected} == expected
     assert all(Credential.from_sds_name(each.sds_name) == each for each in expected)

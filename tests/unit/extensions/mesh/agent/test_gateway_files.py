@@ -23,6 +23,10 @@ from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.event_loops import in_real_time, on_loop
 
+SHOP, PAY = (
+    Credential(CredentialUse.CERTIFICATE, "default", name).sds_name for name in ("shop", "pay")
+)
+
 
 def put(directory: Path, issued: IssuedCertificate) -> None:
     directory.mkdir(parents=True, exist_ok=True)
@@ -47,22 +51,26 @@ def test_credential_name_maps_to_a_directory(
     put(directory / "shop", shop)
     put(tmp_path / "outside", shop)
     credentials = Credentials(directory, Tls(cert=own.cert, key=own.key), "default")
-    found = credentials.secret("certificate|shop")
+    found = credentials.secret(SHOP)
     assert found is not None
     assert certificate(found) == shop.cert.read_bytes()
     assert found.tls_certificate.private_key.inline_bytes == shop.key.read_bytes()
     for name in ("../outside", "..", ".", "", "shop/../../outside", "/etc"):
-        assert certificate(credentials.secret(f"certificate|{name}")) == own.cert.read_bytes(), name
-        assert credentials.secret(f"authorities|{name}") is None, name
+        found = credentials.secret(f"namespaced|certificate|default|{name}")
+        assert certificate(found) == own.cert.read_bytes(), name
+        assert credentials.secret(f"namespaced|istio-ca|default|{name}") is None, name
 
-    assert certificate(credentials.secret("certificate|pay")) == own.cert.read_bytes()
-    assert certificate(credentials.secret("certificate|pay")) == own.cert.read_bytes()
+    assert certificate(credentials.secret(PAY)) == own.cert.read_bytes()
+    assert certificate(credentials.secret(PAY)) == own.cert.read_bytes()
     logged = [each for each in caplog.messages if each.startswith("cannot use credential 'pay'")]
     assert len(logged) == 1
     assert "; falling back to --tls-cert" in logged[0]
     put(directory / "pay", new)
-    assert certificate(credentials.secret("certificate|pay")) == new.cert.read_bytes()
-    assert Credentials(directory, None, "default").secret("certificate|none") is None
+    assert certificate(credentials.secret(PAY)) == new.cert.read_bytes()
+    assert (
+        Credentials(directory, None, "default").secret("namespaced|certificate|default|none")
+        is None
+    )
 
 
 def test_files_named_by_resources_are_reloaded(
@@ -72,7 +80,7 @@ def test_files_named_by_resources_are_reloaded(
     authority = CertificateAuthority(tmp_path / "authority")
     one, two, own = (authority.issue(hosts=[name]) for name in "abc")
     cert, key, revoked = (tmp_path / name for name in ("cert.pem", "key.pem", "crl.pem"))
-    name = f"certificate|{cert}|{key}"
+    name = f"namespaced|certificate|default|{cert}|{key}"
     credentials = Credentials(None, Tls(cert=own.cert, key=own.key), "default")
     assert certificate(credentials.secret(name)) == own.cert.read_bytes()
     assert f"{cert}: No such file or directory" in caplog.text
@@ -84,7 +92,7 @@ def test_files_named_by_resources_are_reloaded(
         link.symlink_to(new)
     assert certificate(credentials.secret(name)) == two.cert.read_bytes()
 
-    name = f"authorities|{authority.file}|"
+    name = f"namespaced|istio-ca|default|{authority.file}|"
     found = credentials.secret(name)
     assert found is not None
     assert found.validation_context.trusted_ca.inline_bytes == authority.file.read_bytes()
@@ -101,17 +109,17 @@ def test_partly_replaced_pair_is_ignored(tmp_path: Path, caplog: pytest.LogCaptu
     one, two = authority.issue(hosts=["a"]), authority.issue(hosts=["b"])
     put(tmp_path / "shop", one)
     credentials = Credentials(tmp_path, None, "default")
-    credentials.secret("certificate|shop")
+    credentials.secret(SHOP)
     shutil.copy(two.cert, tmp_path / "shop" / "tls.crt")
-    assert certificate(credentials.secret("certificate|shop")) == one.cert.read_bytes()
+    assert certificate(credentials.secret(SHOP)) == one.cert.read_bytes()
     assert not caplog.messages, "the new key may be written next"
     for _ in range(3):
-        credentials.secret("certificate|shop")
+        credentials.secret(SHOP)
     (logged,) = caplog.messages
     assert "the key " in logged
     assert logged.endswith("the previous files stay in use")
     shutil.copy(two.key, tmp_path / "shop" / "tls.key")
-    assert certificate(credentials.secret("certificate|shop")) == two.cert.read_bytes()
+    assert certificate(credentials.secret(SHOP)) == two.cert.read_bytes()
 
 
 @pytest.mark.parametrize("use", list(CredentialUse))
@@ -150,15 +158,15 @@ def test_client_ca_bundles(tmp_path: Path) -> None:
     for name in ("shop", "shop-cacert"):
         (tmp_path / name).mkdir()
     credentials = Credentials(tmp_path, None, "default")
-    assert credentials.secret("authorities|shop") is None
+    assert credentials.secret("namespaced|istio-ca|default|shop") is None
     shutil.copy(one.file, tmp_path / "shop" / "ca.crt")
     (tmp_path / "shop" / "ca.crl").write_bytes(one.revoke())
-    found = credentials.secret("authorities|shop")
+    found = credentials.secret("namespaced|istio-ca|default|shop")
     assert found is not None
     assert found.validation_context.trusted_ca.inline_bytes == one.file.read_bytes()
     assert found.validation_context.crl.inline_bytes == (tmp_path / "shop" / "ca.crl").read_bytes()
     shutil.copy(two.file, tmp_path / "shop-cacert" / "ca.crt")
-    apart = Credentials(tmp_path, None, "default").secret("authorities|shop")
+    apart = Credentials(tmp_path, None, "default").secret("namespaced|istio-ca|default|shop")
     assert apart is not None
     assert apart.validation_context.trusted_ca.inline_bytes == two.file.read_bytes()
 
@@ -174,7 +182,7 @@ async def test_new_certificate_is_pushed_to_envoy(tmp_path: Path) -> None:
                 DeltaDiscoveryRequest.SerializeToString,
                 DeltaDiscoveryResponse.FromString,
             )()
-            name = "certificate|shop"
+            name = SHOP
             await stream.write(DeltaDiscoveryRequest(resource_names_subscribe=[name]))
             assert (await stream.read()).removed_resources == [name]
             await stream.write(DeltaDiscoveryRequest(response_nonce="0"))

@@ -518,11 +518,13 @@ def test_named_credentials_are_served_by_the_agent() -> None:
             for each in configured
         ]
 
-    own, signers = ("certificate|shop", "agent"), ("authorities|shop", "agent")
+    own = "namespaced|certificate|default|shop", "agent"
+    signers = "namespaced|istio-ca|default|shop", "agent"
+    rsa = "namespaced|certificate|default|rsa", "agent"
     assert secrets("mode: SIMPLE, credentialName: shop") == [own]
     assert secrets("mode: MUTUAL, credentialName: shop") == [own, signers]
     two = "mode: MUTUAL, credentialNames: [shop, rsa], caCertificates: /ca"
-    assert secrets(two) == [own, ("certificate|rsa", "agent"), ("authorities|/ca|", "member")]
+    assert secrets(two) == [own, rsa, ("authorities|/ca|", "member")]
     apart = f"mode: MUTUAL, {FILES}, caCertCredentialName: shop"
     assert secrets(apart) == [("certificate|/c.pem|/c.key", "member"), signers]
 
@@ -530,15 +532,20 @@ def test_named_credentials_are_served_by_the_agent() -> None:
 def test_agent_serves_certificate_files() -> None:
     """The agent is preferred because it detects new files however they are replaced."""
     edge = served(secure(f"mode: MUTUAL, caCertificates: /ca, {FILES}"))
-    for files, source in (("agent", "api_config_source"), ("", "ads")):
+    for_agent = (
+        "namespaced|certificate|default|/c.pem|/c.key",
+        "namespaced|istio-ca|default|/ca|",
+    )
+    for_member = "certificate|/c.pem|/c.key", "authorities|/ca|"
+    for files, source, names in (
+        ("agent", "api_config_source", for_agent),
+        ("", "ads", for_member),
+    ):
         (found,) = chains(edge, client=gateway(files=files))
         common = found["transport_socket"]["typed_config"]["common_tls_context"]
         (secret,) = common["tls_certificate_sds_secret_configs"]
         checked = common["combined_validation_context"]["validation_context_sds_secret_config"]
-        assert (secret["name"], checked["name"]) == (
-            "certificate|/c.pem|/c.key",
-            "authorities|/ca|",
-        )
+        assert (secret["name"], checked["name"]) == names
         assert source in secret["sds_config"]
         assert source in checked["sds_config"]
 
