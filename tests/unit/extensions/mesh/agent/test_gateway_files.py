@@ -23,9 +23,8 @@ from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.event_loops import in_real_time, on_loop
 
-SHOP, PAY = (
-    Credential(CredentialUse.CERTIFICATE, "default", name).sds_name for name in ("shop", "pay")
-)
+SHOP = Credential(CredentialUse.CERTIFICATE, "default", "shop").sds_name
+PAY = Credential(CredentialUse.CERTIFICATE, "default", "pay").sds_name
 
 
 def put(directory: Path, issued: IssuedCertificate) -> None:
