@@ -271,9 +271,9 @@ async def test_the_service_history_has_a_limit_in_bytes(
 @pytest.mark.parametrize("is_down_from_the_start", [False, True])
 @on_loop
 async def test_the_service_history_while_a_member_is_down(
-    tmp_path: Path, is_down_from_the_start: bool, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, is_down_from_the_start: bool
 ) -> None:
-    """Trimming needs a feature, and enabling it needs every member."""
+    """Trimming needs a feature, and enabling it needs only a quorum."""
 
     async def flap(size_bytes: int) -> None:
         for number in range(size_bytes // 16_000):
@@ -288,10 +288,9 @@ async def test_the_service_history_while_a_member_is_down(
         await flap(0 if is_down_from_the_start else QUOTA // 6)
         await nodes.by_name["c"].stop()
         await flap(QUOTA * 6 // 10)
-        assert caplog.text.count("cannot be trimmed yet") == is_down_from_the_start
-        assert (node.machine.journal_bytes > QUOTA // 2) == is_down_from_the_start
+        assert node.machine.journal_bytes <= QUOTA // 2
         await nodes.start("c", nodes.urls("a", "b", "c"), **MANUAL)
-        await until_async(lambda: node.machine.journal_bytes <= QUOTA // 2)
+        await hashes_agree(nodes)
 
 
 @on_loop
