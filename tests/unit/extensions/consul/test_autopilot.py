@@ -50,5 +50,4 @@ async def test_health_reflects_each_members_state(tmp_path: Path) -> None:
         lagging, impaired = [id_, term, -250, 1, 0, 0], [id_, term, 1, 1, 0, 1]
         for report in (no_leader, old_term, lagging, impaired):
             assert await unhealthy_with(report) == [follower.config.name]
-        # A member of an earlier version does not report its position.
-        assert await unhealthy_with(TIMEOUT) == []
+        assert await unhealthy_with(TIMEOUT) == [follower.config.name]

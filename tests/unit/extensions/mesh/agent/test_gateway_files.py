@@ -61,7 +61,7 @@ def test_credential_name_maps_to_a_directory(
 
     assert certificate(credentials.secret(PAY)) == own.cert.read_bytes()
     assert certificate(credentials.secret(PAY)) == own.cert.read_bytes()
-    logged = [each for each in caplog.messages if each.startswith("cannot use credential 'pay'")]
+    logged = [each for each in caplog.messages if "cannot use credential 'default/pay'" in each]
     assert len(logged) == 1
     assert "; falling back to --tls-cert" in logged[0]
     put(directory / "pay", new)

@@ -544,9 +544,9 @@ def test_named_credentials_are_served_by_the_agent() -> None:
             for each in configured
         ]
 
-    own = "namespaced|certificate|default|shop", "agent"
-    signers = "namespaced|istio-ca|default|shop", "agent"
-    rsa = "namespaced|certificate|default|rsa", "agent"
+    own = "namespaced|certificate|shop|shop", "agent"
+    signers = "namespaced|istio-ca|shop|shop", "agent"
+    rsa = "namespaced|certificate|shop|rsa", "agent"
     assert secrets("mode: SIMPLE, credentialName: shop") == [own]
     assert secrets("mode: MUTUAL, credentialName: shop") == [own, signers]
     two = "mode: MUTUAL, credentialNames: [shop, rsa], caCertificates: /ca"
@@ -559,8 +559,8 @@ def test_agent_serves_certificate_files() -> None:
     """The agent is preferred because it detects new files however they are replaced."""
     edge = served(secure(f"mode: MUTUAL, caCertificates: /ca, {FILES}"))
     for_agent = (
-        "namespaced|certificate|default|/c.pem|/c.key",
-        "namespaced|istio-ca|default|/ca|",
+        "namespaced|certificate|shop|/c.pem|/c.key",
+        "namespaced|istio-ca|shop|/ca|",
     )
     for_member = "certificate|/c.pem|/c.key", "authorities|/ca|"
     for files, source, names in (
