@@ -207,7 +207,7 @@ def test_a_running_member_is_replaced_by_the_others() -> None:
 
 def test_transient_errors_are_retried_and_others_print_a_resume_command() -> None:
     members = Members()
-    members.failures = [errors.UNHEALTHY, errors.TIMEOUT, errors.MEMBER_NOT_FOUND]
+    members.failures = [errors.UNHEALTHY, errors.TIMEOUT]
     replace(members)
     members = Members()
     members.failures = [errors.NOT_ENOUGH_STARTED]

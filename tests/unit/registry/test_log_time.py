@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
-from kvstore.errors import EtcdError
+from kvstore.errors import TIMEOUT, EtcdError
+from kvstore.store.node.maintenance.features import FeatureNegotiator
 from kvstore.store.statemachine.features import CLOCK_CORRECTION
 from tests.support.event_loops import on_loop
 from tests.unit.registry.cluster import PAYMENT, payment, registry_cluster
@@ -120,8 +122,11 @@ async def test_one_clock_of_two_that_is_behind_does_not_move_log_time(tmp_path, 
         assert CLOCK_CORRECTION not in right.node.machine.features
 
 
+@pytest.mark.patches
 @on_loop
-async def test_query_fails_while_log_time_cannot_be_corrected(tmp_path):
+async def test_query_fails_while_log_time_cannot_be_corrected(tmp_path, monkeypatch):
+    """The correction itself does not need the member that is cut off."""
+    monkeypatch.setattr(FeatureNegotiator, "demand", AsyncMock(side_effect=TIMEOUT))
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
         cluster.nodes.network.isolate(follower.node.member_id)
@@ -132,7 +137,7 @@ async def test_query_fails_while_log_time_cannot_be_corrected(tmp_path):
         set_clock(leader)
         with pytest.raises(EtcdError, match="correct the members' clocks"):
             await count_at(leader, await add(leader, 2))
-        cluster.nodes.network.cuts.clear()
+        monkeypatch.undo()
         for registry in cluster.registries.values():
             set_clock(registry)
         await asyncio.sleep(12)

@@ -560,7 +560,7 @@ def test_agent_serves_certificate_files() -> None:
     edge = served(secure(f"mode: MUTUAL, caCertificates: /ca, {FILES}"))
     for_agent = (
         "namespaced|certificate|shop|/c.pem|/c.key",
-        "namespaced|istio-ca|shop|/ca|",
+        "namespaced|ca|shop|/ca|",
     )
     for_member = "certificate|/c.pem|/c.key", "authorities|/ca|"
     for files, source, names in (
