@@ -175,7 +175,14 @@ def assert_healthy(cluster: Cluster, client: Client) -> None:
     for server in cluster.servers:
         assert server.running and "raising alarm" not in server.log(), server.name
         assert "Traceback" not in server.log(), server.name
-    assert len({client.hash_kv(endpoint=each.endpoint).hash for each in cluster.servers[:3]}) == 1
+
+    def hashes_of_one_history() -> set[int] | None:
+        """A compaction between the requests changes the range that a hash covers."""
+        found = [client.hash_kv(endpoint=each.endpoint) for each in cluster.servers[:3]]
+        ranges = {(each.compact_revision, each.header.revision) for each in found}
+        return {each.hash for each in found} if len(ranges) == 1 else None
+
+    assert len(until(hashes_of_one_history, "the members hash the same revisions", 30)) == 1
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ class SnapshotSink:
 
 
 class _SnapshotConnection(OutboundConnection):
-    def __init__(self, window: Window) -> None:
+    def __init__(self, window: Window | None) -> None:
         super().__init__()
         loop = asyncio.get_running_loop()
         self.outcome: asyncio.Future[str] = loop.create_future()
@@ -82,14 +82,15 @@ class _SnapshotConnection(OutboundConnection):
                 self.outcome.set_result("" if fields[0] else fields[1] or "refused")
         elif kind != FrameKind.TAKEN:
             super().on_reply(kind, fields)
-        elif fields:
+        elif fields and self._window is not None:
             check_types(fields, int)
             self._window.acknowledge(fields[0], self.received_at)
         self._wakeup.set()
 
     def write(self, data: bytes | memoryview) -> None:
         super().write(data)
-        self._window.sent(len(data), asyncio.get_running_loop().time())
+        if self._window is not None:
+            self._window.sent(len(data), asyncio.get_running_loop().time())
 
     def drained(self) -> None:
         self._wakeup.set()
@@ -104,10 +105,12 @@ class _SnapshotConnection(OutboundConnection):
     def chunk_bytes(self) -> int:
         """The size of the next chunk. It is smaller on slow links, so as not to delay other
         frames."""
+        if self._window is None:
+            return CHUNK_BYTES
         return min(CHUNK_BYTES, self._window.size_bytes // 2)
 
     def _can_send(self) -> bool:
-        return self.writable and self._window.is_open()
+        return self.writable and (self._window is None or self._window.is_open())
 
     async def wait_writable(self) -> None:
         """Waits until another chunk may be sent. Raises TimeoutError if the receiver stalls."""
@@ -136,13 +139,13 @@ async def send_snapshot(
     *,
     sink: SnapshotSink,
     rate: float,
-    window: Window,
+    window: Window | None = None,
 ) -> None:
     """Sends a snapshot file to `message.to`, at no more than `rate` bytes per second.
 
-    `window` limits the unacknowledged bytes. Returns once the receiver has the whole file. Raises
-    SnapshotRejectedError if it is rejected, another OSError or TimeoutError on network errors, and
-    StorageError if the file cannot be read.
+    `window` limits the unacknowledged bytes; the simulator sends without one. Returns once
+    the receiver has the whole file. Raises SnapshotRejectedError if it is rejected, another OSError
+    or TimeoutError on network errors, and StorageError if the file cannot be read.
     """
     loop = asyncio.get_running_loop()
     connection = _SnapshotConnection(window)

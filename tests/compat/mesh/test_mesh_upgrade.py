@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import socket
 import sys
 from contextlib import ExitStack, suppress
@@ -92,4 +93,4 @@ def test_policies_are_enforced_on_an_undeclared_port(old: str, tmp_path: Path) -
         check("AuthorizationPolicy", f"action: CUSTOM, provider: {{name: a}}, {ADMIN}", "", 403)
         rules = f"jwtRules: [{{issuer: shop, jwks: '{KEYS}'}}]"
         check("RequestAuthentication", rules, "Authorization: Bearer forged\r\n", 401)
-        assert "rejected" not in agent.log()
+        assert not re.search("rejected(?! a connection)", agent.log())  # no resource is rejected

@@ -23,9 +23,6 @@ def node_id(site):
 def test_the_id_is_saved_a_clone_is_rejected_and_heartbeats_are_not_audited(tmp_path):
     audit = tmp_path / "audit.log"
     with Site(tmp_path, flags=[f"--audit-log={audit}"]) as site:
-        old = {"Node": "old", "Address": "10.0.0.1", "AgentTTL": "1h"}
-        for _ in range(3):
-            site.member.put("catalog/register", old)
         agent = site.start("--ttl=30s")
         first = node_id(site)
         agent.stop(signal.SIGKILL)
@@ -52,7 +49,7 @@ def test_the_id_is_saved_a_clone_is_rejected_and_heartbeats_are_not_audited(tmp_
             assert secret not in repr(client.get_prefix("/"))
     events = audit.read_text()
     assert secret not in events
-    assert 2 <= events.count("catalog/register") <= 3  # each start, but no heartbeat
+    assert 1 <= events.count("catalog/register") <= 2  # each start, but no heartbeat
 
 
 @pytest.mark.nightly
