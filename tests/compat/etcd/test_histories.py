@@ -18,7 +18,7 @@ from tests.support.third_party import cached_go_build
 from tests.support.tools import require
 from tests.unit.store.statemachine.etcd import etcdctl
 
-pytestmark = [pytest.mark.compat, pytest.mark.slow]
+pytestmark = [pytest.mark.compat, pytest.mark.slow, pytest.mark.timeout(1_800)]
 
 
 @pytest.fixture
