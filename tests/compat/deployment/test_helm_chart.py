@@ -258,7 +258,9 @@ def test_upgrading_a_release_of_an_earlier_chart(port: int, tmp_path: Path) -> N
     assert release.get("statefulsets", "kvstore", "apps")["spec"] == members
 
     consul = {"consul": {"enabled": True, "tls": True}}
-    assert "not generated for the names kvstore-consul," in release.apply(consul, fails=True)
+    release.apply(consul)  # The certificate already has the names of that Service.
+    renamed = {"tls": {"client": {"extraNames": ["db.example"]}}}
+    assert "not generated for the names db.example" in release.apply(renamed, fails=True)
     release.apply({"consul": {"enabled": True}, "podLabels": {"a": "b"}, "openShift": True})
     assert release.secret("kvstore-client-tls") == certificate
 
