@@ -175,7 +175,14 @@ def assert_healthy(cluster: Cluster, client: Client) -> None:
     for server in cluster.servers:
         assert server.running and "raising alarm" not in server.log(), server.name
         assert "Traceback" not in server.log(), server.name
-    assert len({client.hash_kv(endpoint=each.endpoint).hash for each in cluster.servers[:3]}) == 1
+
+    def hashes_of_one_history() -> set[int] | None:
+        """A compaction between the requests changes the range that a hash covers."""
+        found = [client.hash_kv(endpoint=each.endpoint) for each in cluster.servers[:3]]
+        ranges = {(each.compact_revision, each.header.revision) for each in found}
+        return {each.hash for each in found} if len(ranges) == 1 else None
+
+    assert len(until(hashes_of_one_history, "the members hash the same revisions", 30)) == 1
 
 
 @pytest.mark.parametrize(
@@ -228,12 +235,12 @@ def test_never_full_and_never_slower(tmp_path: Path, quota: int, total: int, abs
 
 
 def test_with_a_member_of_the_previous_release(tmp_path: Path) -> None:
-    """The service history is trimmed only once that member has been upgraded."""
+    """The service history is trimmed under either version as the leader."""
     quota = 16 * MIB
     cluster, _ = with_every_api(tmp_path, quota)
     old = cluster.servers[2]
-    old.variables = {"PYTHONPATH": str(commits.require("631d81da", tmp_path / "old"))}
-    old.extra = ("--auto-compaction-quota-percent=50",)  # Its quota counts the file.
+    old.variables = {"PYTHONPATH": str(commits.require(commits.PREVIOUS_RELEASE, tmp_path / "old"))}
+    old.extra = ("--auto-compaction-quota-percent=50",)  # It rejects the new default.
 
     def flap(count: int) -> None:
         for number in range(count):
@@ -249,15 +256,15 @@ def test_with_a_member_of_the_previous_release(tmp_path: Path) -> None:
             time.sleep(2)
         catch_up(cluster)
         assert_healthy(cluster, client)
-        assert not is_enabled()
+        until(is_enabled, "the feature", 30)
         assert old.stop() == 0
         old.variables = {}
         old.start()
-        until(is_enabled, "the feature", 30)
         flap(3 * quota // 7_000)
         catch_up(cluster)
         assert_healthy(cluster, client)
         assert old.stop() == 0
         old.variables = {"PYTHONPATH": str(tmp_path / "old")}
-        assert old.start(wait=False).wait(30) == 3
-        assert "requires kvstore 1.1.0" in old.log()
+        old.start()
+        catch_up(cluster)
+        assert_healthy(cluster, client)

@@ -143,7 +143,7 @@ async def send_snapshot(
 ) -> None:
     """Sends a snapshot file to `message.to`, at no more than `rate` bytes per second.
 
-    `window` limits the unacknowledged bytes, for receivers that support flow control. Returns once
+    `window` limits the unacknowledged bytes; the simulator sends without one. Returns once
     the receiver has the whole file. Raises SnapshotRejectedError if it is rejected, another OSError
     or TimeoutError on network errors, and StorageError if the file cannot be read.
     """

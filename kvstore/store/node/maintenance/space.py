@@ -35,7 +35,7 @@ from kvstore.store.node.writes.quota_tracker import QuotaTracker
 from kvstore.store.statemachine import MEMBER, Job, StateView
 from kvstore.store.statemachine.alarms import automatic
 from kvstore.store.statemachine.command import CommandKind
-from kvstore.store.statemachine.features import KNOWN, SPACE_MANAGEMENT
+from kvstore.store.statemachine.features import SPACE_MANAGEMENT
 from kvstore.store.statemachine.quota import (
     DEFAULT_QUOTA_BYTES,
     VERSION_OVERHEAD_BYTES,
@@ -110,7 +110,7 @@ class SpaceManager:
         self._are_gaps_estimated = False
         self._unmarked_alarms: set[int] = set()
         """The members whose quota raised NOSPACE before alarms could be marked as automatic."""
-        self._demand_at = self._warn_at = self._warn_journal_at = 0.0
+        self._demand_at = self._warn_at = 0.0
         self._interval_s = SIZE_COMPACTION_CHECK_S if self._by_size else SPACE_CHECK_S
 
     async def run(self) -> None:
@@ -172,7 +172,6 @@ class SpaceManager:
             is_limit_small = self._by_size and not self._only_when_full
             if is_limit_small or node.machine.journal_bytes > limit // 4:
                 await self._enable_feature()
-                self._warn_if_journal_is_unlimited()
             await self._trim_journal_to(limit, limit // 8)
 
     async def _trim_journal_to(self, limit_bytes: int, margin_bytes: int) -> None:
@@ -181,19 +180,6 @@ class SpaceManager:
             cut = partial(_journal_cut, excess + margin_bytes)
             payload = await node.kv.read_async(cut, linearizable=False)
             await node.write_async(CommandKind.TRIM_JOURNAL, payload, MEMBER)
-
-    def _warn_if_journal_is_unlimited(self) -> None:
-        node, limit = self._node, self._journal_limit_bytes
-        if SPACE_MANAGEMENT in node.machine.features or node.clock() < self._warn_journal_at:
-            return
-        if node.machine.journal_bytes > limit:
-            self._warn_journal_at = node.clock() + SPACE_WARNING_INTERVAL_S
-            _LOG.warning(
-                "the service history exceeds its limit of %d KiB, but cannot be trimmed yet; "
-                "start every member with kvstore %s or later, or remove those that are down",
-                limit >> 10,
-                KNOWN[SPACE_MANAGEMENT],
-            )
 
     def _journal_excess_bytes(self, limit_bytes: int) -> int:
         machine = self._node.machine
@@ -370,11 +356,7 @@ class SpaceManager:
             await self._node.write_async(CommandKind.ALARM, payload, MEMBER)
 
     async def _enable_feature(self) -> None:
-        """Enables the feature before it is needed, because a member may be down by then.
-
-        If the journal is about to fill the store, members that are down are not asked. One that is
-        too old for the feature then has to be upgraded, which is better than rejecting all writes.
-        """
+        """Enables the feature, unless an alarm has to be cleared first and there is time."""
         node, machine = self._node, self._node.machine
         if SPACE_MANAGEMENT in machine.features or node.clock() < self._demand_at:
             return
@@ -383,13 +365,12 @@ class SpaceManager:
             and machine.journal_bytes > self._reserved_journal_bytes
             and self._quota.charged_bytes > self._quota_bytes * _WARNING_SHARE
         )
-        absent = set(node.cluster.remote_members) - set(node.cluster.connected_members)
         # With the feature, a member that starts later would take its alarm for an operator's.
         has_alarm = self._by_size and any(alarm == NOSPACE for _, alarm in machine.alarms)
-        if (absent or has_alarm) and not is_urgent:
+        if has_alarm and not is_urgent:
             return
         try:
-            await self._features.demand(SPACE_MANAGEMENT, SPACE_CHECK_S, assumed=absent)
+            await self._features.demand(SPACE_MANAGEMENT)
         except EtcdError as error:
             detach(error)
             self._demand_at = node.clock() + 10 * SPACE_CHECK_S
