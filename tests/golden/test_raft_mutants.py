@@ -163,7 +163,7 @@ def takes_any_two_nodes_for_a_quorum() -> Patches:
 )
 def sends_replies_before_persisting() -> Patches:
     def promise(self: State, message: Message, index: int = 0) -> None:
-        self.now.append(message)
+        self.messages.append(message)
 
     return [patch.object(State, "promise", promise)]
 

@@ -85,7 +85,7 @@ def test_only_known_http_handlers_opt_out() -> None:
                 found.add(f"{path.parent.name}.{path.stem}.{function.partition('(')[0]}")
     assert found == {
         *("sessions.endpoints.renew", "eureka.registration.renew", "ui.registration.heartbeat"),
-        *("catalog.endpoints._heartbeat", "catalog.endpoints._register"),  # of local agents
+        "catalog.endpoints._heartbeat",  # of local agents
         *("kv.store._note", "ui.login.logout"),  # these store nothing
         "acl.endpoints._authorize",  # a read that uses POST
         *("etcd_json.api._respond", "ui.login.login"),  # their RPCs are recorded
