@@ -240,7 +240,17 @@ def _honours_old_expiries() -> Patches:
         yield from expire(draft, read_expiry(payload)[1])
         return b""
 
-    return [patch.dict(handlers.HANDLERS, {CommandKind.LEASE_EXPIRE: lease_expire})]
+    # A former leader drops its proposals, so the bug shows only if it forwards them, as 1.1.0 does.
+    write_as_leader = MemberCore._write_as_leader
+
+    def forward_expiries(self: MemberCore, kind: int, payload: bytes, done: Any) -> None:
+        write = MemberCore.write if kind == CommandKind.LEASE_EXPIRE else write_as_leader
+        write(self, kind, payload, done)
+
+    return [
+        patch.dict(handlers.HANDLERS, {CommandKind.LEASE_EXPIRE: lease_expire}),
+        patch.object(MemberCore, "_write_as_leader", forward_expiries),
+    ]
 
 
 @_mutant("M18", "a key is deleted with its previous lease")
