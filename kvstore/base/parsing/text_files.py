@@ -19,9 +19,12 @@ class EncodingError(ValueError):
 
 
 def decode(content: bytes) -> str:
-    """Decodes UTF-8, without its byte order mark if it has one. Raises EncodingError."""
+    """Decodes UTF-8, without its byte order mark if it has one. Raises EncodingError.
+
+    NUL bytes are rejected, because ASCII text in UTF-16 would otherwise pass as a different text.
+    """
     try:
-        return content.decode("utf-8-sig")
+        text = content.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
             cause = "UTF-16 is not supported"
@@ -29,6 +32,10 @@ def decode(content: bytes) -> str:
             line = error.object.count(b"\n", 0, error.start) + 1
             cause = f"line {line} is not valid UTF-8"
         raise EncodingError(f"{cause}; save the file as UTF-8") from None
+    if "\0" in text:
+        line = text.count("\n", 0, text.index("\0")) + 1
+        raise EncodingError(f"line {line} has a NUL byte, as UTF-16 does; save the file as UTF-8")
+    return text
 
 
 def read_credential(path: Path) -> str:

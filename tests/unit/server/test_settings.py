@@ -213,7 +213,8 @@ peer-transport-security:
         ("peer-transport-security: {auto-tls: false, auto-tls: false}", "duplicate key auto-tls"),
         ("heartbeat-interval: 0100", "0100 could be decimal or octal"),
         ("heartbeat-interval: 1:40", "expected an integer"),
-        ("name: caf\0", "invalid YAML"),
+        ("name: caf\0", "line 1 has a NUL byte"),
+        ("name: caf\1", "invalid YAML"),
     ],
 )
 def test_invalid_file_is_rejected(tmp_path: Path, text: str, said: str) -> None:

@@ -38,7 +38,7 @@ def test_byte_order_mark_is_optional(content: bytes) -> None:
         (codecs.BOM_UTF8 + b"a: 1\n\x80: 2\n", "x.yaml: line 2 is not valid UTF-8"),
         ("a:\xa01\nb: 2".encode(), "not allowed here; there is a no-break space"),
         (TEXT.encode("utf-16"), "x.yaml: UTF-16 is not supported; save the file as UTF-8"),
-        ("a: 1".encode("utf-16-le"), "x.yaml"),
+        ("a: 1".encode("utf-16-le"), "x.yaml: line 1 has a NUL byte"),
     ],
 )
 def test_invalid_encoding_is_rejected(content: bytes, said: str) -> None:

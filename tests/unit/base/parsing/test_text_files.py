@@ -34,13 +34,26 @@ def test_files_as_editors_save_them(tmp_path, encoding, end):
     assert read_keys(str(saved(base64.b64encode(bytes(32)).decode())), "flag") == [bytes(32)]
 
 
-@pytest.mark.parametrize(
-    "password", ["wrapped\nbase64==", "\nfirst", "a\n\nb\n ", " ", "a\x1bb", "a\0b"]
-)
+@pytest.mark.parametrize("password", ["wrapped\nbase64==", "\nfirst", "a\n\nb\n ", " ", "a\x1bb"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
 def test_a_password_file_can_hold_any_password(tmp_path, password, newline):
     (tmp_path / "file").write_text(f"{password}\n", newline=newline)
     assert Login("al", tmp_path / "file").call().request._message.password == password
+
+
+@pytest.mark.parametrize(
+    ("content", "line"),
+    [
+        ("s3cret\r\n".encode("utf-16-le"), 1),
+        ("s3cret\n".encode("utf-16-be"), 1),
+        (b"a\0bc", 1),
+        (b"s3cret\n\0\0", 2),
+    ],
+)
+def test_nul_bytes_do_not_become_part_of_a_password(tmp_path, content, line):
+    (tmp_path / "file").write_bytes(content)
+    with pytest.raises(ValueError, match=f"file: line {line} has a NUL byte, as UTF-16 does"):
+        root_password._read(tmp_path / "file")
 
 
 def test_a_new_root_password_is_one_line(tmp_path):
@@ -56,7 +69,7 @@ def test_a_new_root_password_is_one_line(tmp_path):
     [
         (b"\xef\xbb\xbf\r\n", "is empty"),
         (b"s3cret\nother\n", "one line of printable ASCII"),
-        (b"s3cret\0", "one line of printable ASCII"),
+        (b"s3cret\x1b.", "one line of printable ASCII"),
         (b"s3cret\xe9\n", "line 1 is not valid UTF-8; save the file as UTF-8"),
         ("s3cret".encode("utf-16"), "UTF-16 is not supported; save the file as UTF-8"),
         ("\ufeffs3cret".encode("utf-16-be"), "UTF-16 is not supported"),
