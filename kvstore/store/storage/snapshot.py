@@ -316,11 +316,11 @@ def describe_foreign(disk: Disk, directory: Path, cluster_id: int) -> str:
 
 
 def quick_check(disk: Disk, path: Path) -> None:
-    """Raises SnapshotCorruptError if the file is truncated or not a snapshot. Reads only its
-    ends."""
+    """Raises SnapshotCorruptError if the file is truncated, misnamed or not a snapshot. Reads only
+    its ends."""
     with closing(disk.open(path)) as file:
-        frames = _read_frames(file, path)
-        header_bytes = len(next(frames))
+        payload = next(_read_frames(file, path))
+        _header(path, payload)
         size = file.size()
         end = file.read_at(max(0, size - _TRAILER_BYTES_MAX), _TRAILER_BYTES_MAX)
     # The trailer determines the expected file size. Its own length varies, so search for it.
@@ -332,7 +332,7 @@ def quick_check(disk: Disk, path: Path) -> None:
             except ValueError, TypeError:
                 continue
             frames_bytes = (chunks + 2) * _FRAME.size
-            if len(_MAGIC) + frames_bytes + header_bytes + image_bytes + length == size:
+            if len(_MAGIC) + frames_bytes + len(payload) + image_bytes + length == size:
                 return
     raise SnapshotCorruptError(path, size, "the file does not end with a valid snapshot trailer")
 
@@ -505,8 +505,12 @@ def _header(path: Path, payload: bytes) -> SnapshotHeader:
         if type(name) is not str or type(engine_version) is not str:
             raise ValueError("the engine name or version is not a string")
         engine = EngineInfo(name, engine_version, page_bytes)
-        return SnapshotHeader(index, term, ConfState(voters, learners), cluster_id, engine)
+        header = SnapshotHeader(index, term, ConfState(voters, learners), cluster_id, engine)
     except (ValueError, TypeError) as error:
         raise SnapshotCorruptError(
             path, len(_MAGIC), f"cannot decode the header: {error}"
         ) from None
+    # A member chooses snapshots, and releases the log, by their names.
+    if _NAME.fullmatch(path.name):
+        _check_name(path, path.name, header)
+    return header

@@ -33,6 +33,7 @@ from kvstore.store.storage.errors import (
 )
 from kvstore.store.storage.layout import Layout, StoreMark, StoreTrust
 from kvstore.store.storage.lmdb import verification
+from kvstore.store.storage.snapshot import snapshot_name
 from kvstore.store.storage.wal import scan as wal_scan
 from kvstore.store.storage.wal.remains import readable_headers
 from tests.support.event_loops import on_loop
@@ -438,6 +439,23 @@ async def test_a_start_covers_lost_segments_that_the_store_has_applied(tmp_path:
         assert repairs(node) == {"log": 1}
         await lose_power(node)
         assert await count(await restart(nodes, node)) == WRITES
+
+
+@pytest.mark.parametrize("has_store", [True, False])
+@on_loop
+async def test_snapshot_under_the_name_of_another_is_set_aside(tmp_path, has_store: bool) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = await nodes.leader()
+        await write(node)
+        await asyncio.sleep(0.5)
+        applied = node.machine.applied_index, node.machine.applied_term
+        await (node.stop() if has_store else lose_power(node))
+        (oldest,) = files(node, "snap/*.kvs")
+        misnamed = shutil.copy(oldest, oldest.with_name(snapshot_name(*applied)))
+        node = await restart(nodes, node)
+        assert files(node, "snap/*.damaged") == [Path(f"{misnamed}.damaged")]
+        assert repairs(node)["snapshot"] == 1
+        assert await count(node) == WRITES
 
 
 @on_loop
