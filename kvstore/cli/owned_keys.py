@@ -102,11 +102,6 @@ class OwnedKeys:
         # The cluster may have extensions that this installation lacks.
         flags = {flag: value for flag, value in reported.items() if flag.endswith("-prefix")}
         flags |= {flag: value for flag, value in given.items() if value}
-        if flag := next((flag for flag in given if flags.get(flag) == "<redacted>"), None):
-            raise CliError(
-                f"cannot determine the cluster's --{flag}, because its version does not report it; "
-                f"pass the value as --{side}{flag}"
-            )
         return cls(flags, () if reported else given.keys() - flags.keys(), side)
 
 

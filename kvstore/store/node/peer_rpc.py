@@ -184,8 +184,7 @@ class PeerRpcClient:
         raise failure
 
     async def try_call(self, peer_id: int, method: str, request: Any, timeout_s: float) -> Any:
-        """Like `call`, but returns None if the member is unreachable, is too old to have the
-        method, or responds with an error."""
+        """Like `call`, but returns None if the member is unreachable or responds with an error."""
         try:
             return await self.call(peer_id, method, request, timeout_s)
         except EtcdError as error:

@@ -87,7 +87,12 @@ class Cluster:
     cluster_id: int
     members: tuple[Member, ...]
     join_status: JoinStatus | None = None
-    """The requester's join status. None for `MEMBERS_QUERY`, and from the earliest versions."""
+    """The requester's join status. None for `MEMBERS_QUERY`."""
+
+    @property
+    def requested_status(self) -> JoinStatus:
+        """The join status in the response to any other query. A missing one decides nothing."""
+        return self.join_status or JoinStatus(JoinState.UNDECIDED)
 
 
 async def accept_version(_peer_id: int) -> str:

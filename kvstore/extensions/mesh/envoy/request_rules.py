@@ -82,31 +82,24 @@ def add_external_checks(table: RouteConfiguration, checks: Iterable[ExternalChec
         set_action(table, _slot_name(slot), ExecuteFilterAction(filter_chain=chain))
 
 
-def token_filter(default: JwtAuthentication | None = None) -> http.HttpFilter:
-    """Builds the filter that verifies tokens with the route configuration's settings. If there are
-    none, the filter uses `default`, or does nothing."""
-    return composite_filter(_TOKENS, _verifying(default) if default else None)
+def token_filter(*, disabled: bool = False) -> http.HttpFilter:
+    """Builds the filter that verifies tokens with the route configuration's settings, if any."""
+    return composite_filter(_TOKENS, disabled=disabled)
 
 
 def add_tokens(table: RouteConfiguration, found: JwtAuthentication) -> None:
     """Adds JWT verification to a route configuration."""
-    set_action(table, _TOKENS, _verifying(found))
+    set_action(table, _TOKENS, ExecuteFilterAction(typed_config=extension(TOKEN_FILTER, found)))
 
 
 def disable_tokens(table: RouteConfiguration) -> None:
-    """Turns token verification off, whatever default the connection's listener has."""
+    """Turns token verification off, which a listener from version 1.1.0 does by default."""
     table.typed_per_filter_config[_TOKENS].CopyFrom(packed(FilterConfig(disabled=True)))
 
 
-def _verifying(found: JwtAuthentication) -> ExecuteFilterAction:
-    return ExecuteFilterAction(typed_config=extension(TOKEN_FILTER, found))
-
-
-def composite_filter(
-    name: str, default: ExecuteFilterAction | None = None, *, disabled: bool = False
-) -> http.HttpFilter:
+def composite_filter(name: str, *, disabled: bool = False) -> http.HttpFilter:
     """Builds a composite filter whose action is set by the route configuration."""
-    matcher = _always("check", default) if default else _always("skip", SkipFilter())
+    matcher = _always("skip", SkipFilter())
     return matched_filter(name, matcher, extension(name, Composite()), disabled=disabled)
 
 

@@ -41,9 +41,6 @@ because a candidate may hold its lost vote. If every initial member once had ent
 happen only after a majority of the disks was lost. One case cannot be detected: a member that lost
 its disk meets an initial member that never had entries, while all others are unreachable. The
 leader warns as long as such an initial member exists; see docs/how-to/disaster-recovery.md.
-
-The earliest versions report only the member list, and do not respond before they have started. If
-such a member has data, it admits any member that has not published client URLs.
 """
 
 from __future__ import annotations
@@ -112,14 +109,6 @@ def rejection(
         f"member {member_id:x} has run in this cluster before, but its data directory "
         f"{config.data_dir} is empty, so its votes and log entries are lost. {replace}"
     )
-
-
-def join_status_of(member_id: int, cluster: Cluster) -> JoinStatus:
-    """Returns a member's status from a response. For old peers, the member list implies it."""
-    if cluster.join_status is not None:
-        return cluster.join_status
-    ran = any(each.id == member_id and has_run(each) for each in cluster.members)
-    return JoinStatus(JoinState.HAS_RUN if ran else JoinState.ADMITTED)
 
 
 class Admission(NamedTuple):
@@ -280,7 +269,7 @@ class _PeerSurvey:
     def _statuses(self) -> dict[int, JoinStatus]:
         """Returns this member's status as reported by each member of the same cluster."""
         return {
-            member_id: join_status_of(self._own_id, cluster)
+            member_id: cluster.requested_status
             for member_id, cluster in self._responses.items()
             if cluster.cluster_id == self._cluster_id
         }
@@ -296,8 +285,7 @@ class _PeerSurvey:
             return
         admitted = {each: p for each, p in statuses.items() if p.state is JoinState.ADMITTED}
         if admitted and self._is_enough(admitted):
-            # The earliest versions report no term, which appears as 0.
-            term = max(status.term for status in admitted.values()) or GENESIS[1]
+            term = max(status.term for status in admitted.values())
             leader_term = max(
                 [status.term for status in admitted.values() if status.leader_id], default=0
             )
@@ -314,15 +302,12 @@ class _PeerSurvey:
             self._admit(max(status.term for status in statuses.values()), campaigns_first=is_first)
 
     def _is_enough(self, admitted: Mapping[int, JoinStatus]) -> bool:
-        """Returns whether this member was admitted by a leader, or by half of an agreed voter set.
-
-        An admission by one of the earliest versions is sufficient too.
-        """
+        """Returns whether a leader, or half of an agreed voter set, has admitted this member."""
         agreeing: Counter[frozenset[int]] = Counter()
         for member_id, status in admitted.items():
-            response = self._responses[member_id]
-            if status.leader_id or response.join_status is None:
+            if status.leader_id:
                 return True
+            response = self._responses[member_id]
             agreeing[frozenset(each.id for each in response.members if not each.is_learner)] += 1
         return any(2 * count >= len(voters) for voters, count in agreeing.items())
 
@@ -359,7 +344,7 @@ class _PeerSurvey:
         """
         own = set(self._config.advertise_peer_urls)
         for cluster in self._foreign().values():
-            if _have_entries([join_status_of(self._own_id, cluster)]):
+            if _have_entries([cluster.requested_status]):
                 for member in cluster.members:
                     if not own.isdisjoint(member.peer_urls):
                         return member, cluster

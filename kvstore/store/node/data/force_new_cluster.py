@@ -22,7 +22,7 @@ from kvstore.store.node.limits import (
     JOIN_RETRY_S,
 )
 from kvstore.store.node.threads import Worker
-from kvstore.store.node.transport import LEADER_QUERY, Cluster, PeerNetwork
+from kvstore.store.node.transport import LEADER_QUERY, PeerNetwork
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.statemachine.membership import Member
 from kvstore.store.storage.errors import StorageError
@@ -79,7 +79,7 @@ class _LeaderProbe:
         self._cluster_id, self._own_id = identity.cluster_id, identity.member_id
         self._others = [each for each in machine.members.values() if each.id != self._own_id]
         self._election_s = config.election_ms / 1000
-        self._responses: dict[int, Cluster] = {}
+        self._has_response = False
         self._leader_found = asyncio.Event()
 
     async def finds_leader(self) -> bool:
@@ -89,7 +89,7 @@ class _LeaderProbe:
         the leader until a moment ago.
         """
         with running(*map(self._poll, self._others)):
-            if not await self._wait_for_leader(FORCED_PEER_WAIT_S) and self._responses:
+            if not await self._wait_for_leader(FORCED_PEER_WAIT_S) and self._has_response:
                 await self._wait_for_leader(FORCED_ELECTIONS * self._election_s)
             return self._leader_found.is_set()
 
@@ -105,17 +105,7 @@ class _LeaderProbe:
                     self._network, [url], self._cluster_id, LEADER_QUERY
                 )
                 if cluster is not None:
-                    self._responses[member.id] = cluster
-                    self._evaluate(cluster)
+                    self._has_response = True
+                    if cluster.requested_status.leader_id not in (0, self._own_id):
+                        self._leader_found.set()
             await asyncio.sleep(JOIN_RETRY_S)
-
-    def _evaluate(self, cluster: Cluster) -> None:
-        if cluster.join_status is not None:
-            has_leader = cluster.join_status.leader_id not in (0, self._own_id)
-        else:
-            # The earliest versions do not report their leader. If a majority is running, it has a
-            # leader or will elect one.
-            voters = [member for member in cluster.members if not member.is_learner]
-            has_leader = sum(voter.id in self._responses for voter in voters) > len(voters) // 2
-        if has_leader:
-            self._leader_found.set()

@@ -42,7 +42,7 @@ from raft.messages import Append, CommitNotice, Heartbeat, InstallSnapshot, Mess
 _LOG = logging.getLogger(__name__)
 _FROM_LEADERS = (Append, CommitNotice, Heartbeat, InstallSnapshot, TimeoutNow)
 _PROBLEMS: Final = (DISK_SHORT, DISK_STALLED)
-"""Each problem has its own RPC, because older members know only the first."""
+"""Each problem has its own RPC, which has its name."""
 
 
 class _Runtime(StorageContext, Protocol):

@@ -145,11 +145,6 @@ class ClusterSearch:
 
 
 def _is_from_leader(url: str, cluster: Cluster) -> bool:
-    """Returns whether the member at `url` is the leader.
-
-    The earliest versions do not report the leader, and are trusted.
-    """
-    status = cluster.join_status
-    return status is None or any(
-        member.id == status.leader_id and url in member.peer_urls for member in cluster.members
-    )
+    """Returns whether the member at `url` is the leader."""
+    leader_id = cluster.requested_status.leader_id
+    return any(member.id == leader_id and url in member.peer_urls for member in cluster.members)

@@ -11,7 +11,7 @@ A member cannot reject all unknown peers, because it may lag behind the entry th
 leader. Added members have random IDs, however. A peer that was added later in the same history
 knows this member and all its voters, as current or removed members. A peer from another history
 does not know those that were added since the split, so a peer is rejected until it has shown that
-it knows them all. It may run any version.
+it knows them all.
 
 The only voter of a cluster applies every change first, so it never needs an unknown peer. A member
 that is not the first and has never seen a removal cannot be part of a split, and checks nothing.
@@ -103,29 +103,24 @@ class PeerHistoryCheck:
             return
         listed = {member.id for member in cluster.members}
         verdicts = [await self._has_removed(urls, each) for each in sorted(witnesses - listed)]
-        # The earliest versions cannot report removals, so one other shared voter has to suffice.
-        shares_voter = len(witnesses & listed) > 1
-        if len(witnesses) > 1 and all(shares_voter if each is None else each for each in verdicts):
+        if len(witnesses) > 1 and all(verdicts):
             self._verified.put(sender_id, True)
         elif self._is_first_member and (known_ids or replayed) and known_ids.isdisjoint(listed):
             # A peer that shares any past member is from before --force-new-cluster, and obsolete.
             for member_id in sorted(known_ids):
-                if await self._has_removed(urls, member_id) is not False:
+                if await self._has_removed(urls, member_id):
                     return
             if known_ids == self._other_ids() and _has_state(cluster, sender_id):
                 await self._stop(sender_id, urls, cluster)
 
-    async def _has_removed(self, urls: Sequence[str], member_id: int) -> bool | None:
-        """Returns whether the peer has removed a member, or None if it is too old to report that.
-
-        Raises ConnectionError if it does not respond.
-        """
+    async def _has_removed(self, urls: Sequence[str], member_id: int) -> bool:
+        """Returns whether the peer has removed a member. Raises ConnectionError if it is silent."""
         reply = await fetch_from_peer(
             self._runtime.network, urls, self._runtime.cluster_id, member_id
         )
         if reply is None:
             raise ConnectionError
-        return None if reply.join_status is None else reply.join_status.state is JoinState.REMOVED
+        return reply.requested_status.state is JoinState.REMOVED
 
     async def _stop(self, sender_id: int, urls: Sequence[str], other: Cluster) -> None:
         runtime = self._runtime

@@ -48,15 +48,12 @@ class LoopbackNetwork:
         self.snapshots = 0
         self.waiting: dict[str, Callable[[int], Cluster]] = {}
         """The members that have not bootstrapped, by URL."""
-        self.old: set[str] = set()
-        """The URLs of members that act like the earliest versions, and report only the member
-        list."""
 
     async def fetch_cluster(self, url: str, requester_id: int = MEMBERS_QUERY) -> Cluster:
         await asyncio.sleep(0)
         for transport in self.running.values():
             if url in transport.local.config.advertise_peer_urls:
-                if requester_id == MEMBERS_QUERY or url in self.old:
+                if requester_id == MEMBERS_QUERY:
                     return transport.local.cluster()
                 place = await transport.local.join_status(requester_id)
                 return replace(transport.local.cluster(), join_status=place)

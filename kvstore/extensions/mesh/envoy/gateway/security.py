@@ -19,7 +19,6 @@ from typing import Final
 
 from envoy.config.route.v3.route_pb2 import RouteConfiguration
 from envoy.extensions.filters.common.matcher.action.v3.skip_action_pb2 import SkipFilter
-from envoy.extensions.filters.http.jwt_authn.v3.config_pb2 import JwtAuthentication
 from envoy.extensions.filters.http.lua.v3.lua_pb2 import LuaPerRoute
 from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2 as http,
@@ -57,15 +56,8 @@ _NO_ROUTE: Final = (no_route_for_head(), no_route())
 def security_filters(policies: InboundPolicies, settings: GatewaySettings) -> list[http.HttpFilter]:
     """Builds the listener's filters that can reject a request, in order."""
     checks = policies.external_checks(sees_requests=True)
-    tokens, _ = _tokens(policies)
-    # Older members leave tokens out of the table, and an open connection may get their table after
-    # a failover. The listener has a fallback for that, which fetches keys only when it is used.
-    for provider in tokens.providers.values() if tokens else ():
-        if provider.HasField("remote_jwks"):
-            provider.remote_jwks.ClearField("async_fetch")
-    verifying = token_filter(tokens)
-    verifying.disabled = tokens is None
-    filters = [*authorizer_filters(len(checks)), verifying]
+    tokens, _ = policies.tokens()
+    filters = [*authorizer_filters(len(checks)), token_filter(disabled=True)]
     # Rate limits come first, and so protect authorizers too, unless the route can still change.
     may_reroute = tokens or any(each.authorizer.clear_route_cache for each in checks)
     filters.insert(len(filters) if may_reroute else 0, rate_limit_filter())
@@ -88,19 +80,14 @@ def secure_table(
     checks = policies.external_checks(sees_requests=True)
     add_external_checks(table, checks)
     reserve_headers(table, policies.reserved_headers())
-    tokens, key_servers = _tokens(policies)
+    tokens, key_servers = policies.tokens()
     if tokens:
+        for provider in tokens.providers.values():
+            provider.clear_route_cache = True  # routes may match claims
         add_tokens(table, tokens)
     else:
         disable_tokens(table)
     return [*(each.cluster for each in checks), *key_servers]
-
-
-def _tokens(policies: InboundPolicies) -> tuple[JwtAuthentication | None, list[str]]:
-    tokens, key_servers = policies.tokens()
-    for provider in tokens.providers.values() if tokens else ():
-        provider.clear_route_cache = True  # routes may match claims
-    return tokens, key_servers
 
 
 def _enable_route_filters(table: RouteConfiguration, context: TranslationContext) -> None:

@@ -368,30 +368,12 @@ async def test_joining_without_a_leader_requires_half_of_the_voters_to_agree_on_
     assert agreed == Admission(HardState(6, NEW_MEMBER_ID, 0), votes_from_term=0)
     for responses in (
         {},
+        {"n1": cluster, "n2": cluster},  # responses without a status
         {"n1": admitted(5)},
         {"n1": admitted(5), "n2": admitted(6, voters=others)},
     ):
         with pytest.raises(TimeoutError):
             await join(**responses)
-
-
-# Compatibility with older versions
-
-
-@on_loop
-async def test_responses_with_only_a_member_list_are_accepted(tmp_path: Path) -> None:
-    nodes = Nodes(tmp_path)
-    nodes.network.old.update(("http://a:2380", "http://b:2380"))
-    async with StartingNode(nodes, "a", *"abc") as a, StartingNode(nodes, "b", *"abc") as b:
-        await within(5, asyncio.gather(a.start, b.start))
-        late = await within(5, nodes.start("c", nodes.urls(*"abc")))
-        await nodes.leader()
-        await published(nodes, "c")
-        await late.stop()
-        lose_disk(nodes, "c")
-        with pytest.raises(NotAMemberError, match="member replace"):
-            await within(5, nodes.start("c", nodes.urls(*"abc")))
-        await nodes.stop_all()
 
 
 # Warning about unstarted members
