@@ -1,4 +1,4 @@
-"""Tests policies on an undeclared port of a shared Envoy, with a member or an agent of 96ce8cac."""
+"""Tests policies on an undeclared port of a shared Envoy, with a member or an agent of 1.1.0."""
 
 from __future__ import annotations
 

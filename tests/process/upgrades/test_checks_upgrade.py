@@ -1,4 +1,4 @@
-"""Tests Consul checks with newer settings in a cluster that has a member of 96ce8cac."""
+"""Tests Consul checks with newer settings in a cluster that has a member of 1.1.0."""
 
 from __future__ import annotations
 
