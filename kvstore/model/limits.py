@@ -48,8 +48,8 @@ VALUE_BYTES_MAX: Final = 64 * 1024
 NESTING_LEVELS_MAX: Final = 900
 """Maximum depth of a stored instance's lists and objects, including the outermost object.
 
-Each level counts toward Python's recursion limit of 1,000 whenever the instance is parsed, compared
-or serialized. The remainder is for the caller's stack."""
+On Python 3.11, which members of 1.1.0 may use, each level counts toward the recursion limit of
+1,000. The remainder is for the caller's stack."""
 HEARTBEAT_STATE_BYTES: Final = 1024
 """Additional space allowed when the cluster records a missed heartbeat or a check's new status."""
 WEIGHT_MAX: Final = 65_535

@@ -13,6 +13,8 @@ import orjson
 
 _INTEGERS: Final = range(-(2**63), 2**64)
 """The integers that orjson parses exactly. It rounds all others to floats."""
+_LEVELS_MAX: Final = 1024
+"""The depth that orjson accepts. That of `json` depends on the size of the process's stack."""
 _DIGITS_TO_ZEROS: Final = bytes.maketrans(b"123456789", b"000000000")
 _LONG_NUMBER: Final = b"0" * len(str(2**63))
 
@@ -30,7 +32,8 @@ def loads(data: bytes, *, strict_unicode: bool = False) -> Any:
     """Parses a stored value. Returns what `json.loads` returns, and raises what it raises.
 
     Stored values can hold whatever `json` accepts, such as large integers, NaN, unpaired surrogates
-    and UTF-16, and members of all versions must agree on their meaning.
+    and UTF-16, and members of all versions must agree on their meaning. A value that is nested
+    more than 1,024 levels deep therefore raises ValueError on every host.
 
     With `strict_unicode`, an unpaired surrogate raises `UnicodeEncodeError`.
     """
@@ -40,6 +43,7 @@ def loads(data: bytes, *, strict_unicode: bool = False) -> Any:
         except orjson.JSONDecodeError:
             pass
     parsed = json.loads(data)
+    _check_depth(data)
     if strict_unicode:
         json.dumps(parsed, ensure_ascii=False).encode()
     return parsed
@@ -48,6 +52,17 @@ def loads(data: bytes, *, strict_unicode: bool = False) -> Any:
 def _has_long_number(data: bytes) -> bool:
     """Returns whether there are enough consecutive digits to exceed 64 bits, even in a string."""
     return _LONG_NUMBER in data.translate(_DIGITS_TO_ZEROS)
+
+
+def _check_depth(data: bytes) -> None:
+    """Checks all levels of valid JSON, including values that a duplicate key replaces."""
+    if data.count(b"[") + data.count(b"{") <= _LEVELS_MAX:
+        return
+    level = [json.loads(data, object_pairs_hook=lambda pairs: [value for _, value in pairs])]
+    for _ in range(_LEVELS_MAX):
+        level = [item for each in level if type(each) is list for item in each]
+    if any(type(each) is list for each in level):
+        raise ValueError(f"nested more than {_LEVELS_MAX} levels deep")
 
 
 def _check_integer(digits: str) -> None:

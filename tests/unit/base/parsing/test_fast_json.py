@@ -47,6 +47,17 @@ def test_results_and_errors_are_those_of_the_standard_library(count: int) -> Non
         assert outcome(loads, data) == outcome(json.loads, data), data
 
 
+@pytest.mark.parametrize("other", [b"1", b"NaN", b"18446744073709551616"])
+@pytest.mark.parametrize("later", [b"a", b"b"])
+def test_depth_of_stored_values_has_one_limit(other: bytes, later: bytes) -> None:
+    def nested(levels: int) -> bytes:
+        return b'{"a":%b,"%b":%b}' % (b"[" * (levels - 1) + b"]" * (levels - 1), later, other)
+
+    assert later.decode() in loads(nested(1024))
+    with pytest.raises(ValueError, match="more than 1024 levels"):
+        loads(nested(1025))
+
+
 @pytest.mark.parametrize(
     "data",
     [
