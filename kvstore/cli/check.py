@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from kvstore.base.paths import exists
 from kvstore.cli.options import ClientGroup
 
 _EXIT_CORRUPT = 1
@@ -52,7 +53,11 @@ def check(ctx: click.Context, /, data_dir: Path | None, wal_dir: Path | None, qu
     from kvstore.store.storage.layout import DirectoryLock, Layout
 
     layout = Layout(data_dir, wal_dir)
-    if not layout.member.is_dir():
+    try:
+        has_data = exists(layout.member)
+    except OSError as error:
+        raise click.UsageError(f"{data_dir} cannot be used: {error.strerror}") from None
+    if not has_data:
         raise click.UsageError(f"{data_dir} is not a member's data directory")
     holder = DirectoryLock.holder(layout.lock_file)
     if holder is not None:

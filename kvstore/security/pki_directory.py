@@ -23,6 +23,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from kvstore.base.atomic_files import write_atomic
+from kvstore.base.paths import exists
 from kvstore.security.certificates import (
     COMMON_NAME_MAX,
     KeyPair,
@@ -90,7 +91,7 @@ class PkiDirectory:
 
     def hosts(self) -> tuple[str, ...]:
         """Returns the hosts in the server certificate; empty if there is no certificate."""
-        if not self.certificate(SERVER).exists():
+        if not exists(self.certificate(SERVER)):
             return ()
         return hosts_of(self._read_certificate(SERVER))
 
@@ -123,7 +124,7 @@ class PkiDirectory:
                 f"invalid user name {name!r:.100} for a certificate: must be 1 to "
                 f"{COMMON_NAME_MAX} printable characters"
             )
-        if not self.certificate(CLIENTS_AUTHORITY).exists():
+        if not exists(self.certificate(CLIENTS_AUTHORITY)):
             raise BadFileError(
                 f"{self.directory} contains no CA; create one with `kvstore cert init "
                 f"{self.directory}`"
@@ -143,7 +144,7 @@ class PkiDirectory:
         except ValueError:
             raise BadFileError(f"{certificate} is not a PEM certificate") from None
         for stem, path in self.crl_paths().items():
-            if not self.certificate(stem).exists() or not signed_by(
+            if not exists(self.certificate(stem)) or not signed_by(
                 target, self._read_certificate(stem)
             ):
                 continue
@@ -167,9 +168,9 @@ class PkiDirectory:
 
     def _authority(self, stem: str) -> CertificateAction:
         path = self.certificate(stem)
-        if path.exists():
+        if exists(path):
             return CertificateAction(path, "kept", self._read_certificate(stem))
-        if self.key(stem).exists():
+        if exists(self.key(stem)):
             raise BadFileError(
                 f"found CA key {self.key(stem)} without its certificate {path}; restore the "
                 "certificate or use another directory"
@@ -180,8 +181,8 @@ class PkiDirectory:
 
     def _issue(self, spec: _CertificateSpec, renew: bool) -> CertificateAction:
         path, key = self.certificate(spec.stem), self.key(spec.stem)
-        if renew or not (path.exists() or key.exists()):
-            existed = path.exists()
+        if renew or not (exists(path) or exists(key)):
+            existed = exists(path)
             key_pair = make_certificate(
                 self._signer(spec.authority), spec.common_name, spec.purpose, spec.hosts
             )
@@ -228,7 +229,7 @@ class PkiDirectory:
 
     def _signer(self, stem: str) -> KeyPair:
         path, key = self.certificate(stem), self.key(stem)
-        if not key.exists():
+        if not exists(key):
             raise BadFileError(
                 f"CA key {key} is missing; restore it temporarily to issue certificates"
             )
@@ -256,7 +257,7 @@ class PkiDirectory:
     def _read_pair(self, stem: str, remedy: str) -> KeyPair:
         path, key = self.certificate(stem), self.key(stem)
         for each, other in ((path, key), (key, path)):
-            if not each.exists():
+            if not exists(each):
                 raise BadFileError(f"{other} exists but {each} is missing{remedy}")
         certificate = self._read_certificate(stem)
         try:
@@ -271,7 +272,7 @@ class PkiDirectory:
 
 
 def _read_crl(path: Path) -> x509.CertificateRevocationList | None:
-    if not path.exists():
+    if not exists(path):
         return None
     try:
         return x509.load_der_x509_crl(path.read_bytes())

@@ -21,6 +21,7 @@ from kvstore.base.parsing.go_values import (
     parse_list,
 )
 from kvstore.base.parsing.text_files import read_credential
+from kvstore.base.paths import exists
 from kvstore.model.checks.target_policy import Network, network
 from kvstore.security.passwords import PASSWORD_MAX_BYTES
 from kvstore.security.settings import LoginConfig, TlsSettings
@@ -565,7 +566,7 @@ def _initial_cluster(
     # An existing data directory takes precedence over the list, so only its syntax is checked.
     origin = settings.origin("initial-cluster")
     try:
-        has_data = (data_dir / "member").exists()
+        has_data = exists(data_dir / "member")
     except OSError as error:
         raise UsageError(
             f"{settings.origin('data-dir')} cannot be used: {error.strerror}"

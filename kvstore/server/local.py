@@ -22,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kvstore.base.paths import exists
 from kvstore.base.sanitize import escape_unprintable
 from kvstore.base.tasks import wait_either
 from kvstore.server.flags import ETCD_PREFIX, OWN_PREFIX
@@ -114,7 +115,7 @@ def make_secrets_keys(directory: Path) -> None:
     """Creates the encryption key file for secrets and identities if it is missing. Raises
     OSError."""
     path = _secrets_keys(directory)
-    if path.exists():
+    if exists(path):
         return
     from kvstore.base.atomic_files import write_atomic
 

@@ -100,6 +100,7 @@ CORE_INTERFACE = {
     "kvstore.base.sanitize",
     "kvstore.base.parsing.strict_yaml",
     "kvstore.base.parsing.text_files",
+    "kvstore.base.paths",
     "kvstore.base.versions",
     "kvstore.cli.backup_files",
     "kvstore.cli.import_sources",

@@ -14,6 +14,7 @@ from urllib.parse import quote
 from kvstore.agent.kubernetes.exec_plugin import ExecPlugin
 from kvstore.agent.kubernetes.kubeconfig import Kubeconfig, Section
 from kvstore.base.parsing.text_files import read_token
+from kvstore.base.paths import exists
 from kvstore.client.transport.tls import Tls
 from kvstore.client.transport.tls_diagnostics import context_of
 
@@ -52,7 +53,7 @@ def load_access(file: str, context: str, variables: Mapping[str, str] = os.envir
         home = Path(variables.get("HOME") or Path.home())
         paths = [] if in_pod else [home / ".kube" / "config"]
         source = "not running in a pod, and ~/.kube/config is missing or empty"
-    config = Kubeconfig(each for each in paths if each.exists())
+    config = Kubeconfig(each for each in paths if exists(each))
     if not config.is_empty:
         return _from_config(config, context)
     if in_pod:

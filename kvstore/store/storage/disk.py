@@ -26,6 +26,7 @@ from pathlib import Path
 from threading import Event
 from typing import Final, Protocol
 
+from kvstore.base.paths import exists
 from kvstore.store.storage.errors import CopyCanceledError, DiskError
 from kvstore.store.storage.limits import (
     THROTTLED_FREE_BYTES,
@@ -324,7 +325,8 @@ class OsDisk:
             raise DiskError.of("opening the file", path, error) from error
 
     def exists(self, path: Path) -> bool:
-        return path.exists()
+        with _as_disk_error("looking up the file", path):
+            return exists(path)
 
     def list(self, directory: Path) -> list[str]:
         with _as_disk_error("listing the directory", directory), suppress(FileNotFoundError):

@@ -28,6 +28,7 @@ from kvstore.agent.runtime_interface import LOCAL_HOST
 from kvstore.base.async_interface import shielded
 from kvstore.base.atomic_files import sync_directory, write_atomic
 from kvstore.base.bounded_cache import BoundedCache
+from kvstore.base.paths import exists
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import ALIVE, MAINTENANCE
 from kvstore.extensions.consul.checks.definitions import CheckDefinition, CheckRequest
@@ -182,7 +183,7 @@ def parse_state(content: bytes) -> dict[str, Any]:
 
 
 def _files_in(folder: Path) -> list[Path]:
-    paths = sorted(folder.iterdir()) if folder.exists() else []
+    paths = sorted(folder.iterdir()) if exists(folder) else []
     return [each for each in paths if each.is_file() and each.suffix != ".tmp"]
 
 
@@ -190,11 +191,11 @@ def _digests(directory: Path) -> list[str]:
     """Returns digests of Consul's data directory: first of the gossip snapshot, which each run of
     its agent changes, then of each folder of definitions, the tokens and each TTL result. Raises
     OSError. A folder's modification time reveals changes that have restored its contents."""
-    folders = filter(Path.exists, (directory / "services", directory / "checks"))
+    folders = filter(exists, (directory / "services", directory / "checks"))
     files = directory / "acl-tokens.json", *_files_in(directory / "checks/state")
-    groups = {"serf": [*filter(Path.exists, [directory / "serf/local.snapshot"])]}
+    groups = {"serf": [*filter(exists, [directory / "serf/local.snapshot"])]}
     groups |= {f"{each.name} {each.stat().st_mtime_ns}": _files_in(each) for each in folders}
-    groups |= {each.name: [each] for each in files if each.exists()}
+    groups |= {each.name: [each] for each in files if exists(each)}
     return [
         sha256(ascii([name, *map(Path.read_bytes, paths)]).encode()).hexdigest()[:16]
         for name, paths in groups.items()
@@ -209,7 +210,7 @@ def _has_consul_served(directory: Path, known: Collection[str]) -> bool:
         run, *contents = (each not in known for each in _digests(directory))
     except OSError:  # Consul's files are no longer required
         return False
-    return run and any(contents) and (directory / "serf/local.snapshot").exists()
+    return run and any(contents) and exists(directory / "serf/local.snapshot")
 
 
 def state_of_consul(
@@ -225,7 +226,7 @@ def state_of_consul(
             for path in _files_in(directory / folder):
                 _adopt(json.loads(path.read_bytes()), state, owners)
         path = directory / "acl-tokens.json"
-        if settings.get("acl.enable_token_persistence") and path.exists():
+        if settings.get("acl.enable_token_persistence") and exists(path):
             for kind, token in json.loads(path.read_bytes()).items():
                 if token and kind in TOKEN_KINDS and token.isprintable():
                     state["tokens"][kind] = token, settings.get(f"acl.tokens.{kind}")
@@ -468,7 +469,7 @@ class LocalState:
     def load(self, consul_directory: Path, settings: Mapping[str, Any]) -> None:
         """Restores the state file, or adopts the state of Consul's agent if that has served the
         host last. Writes nothing. Raises OSError or ValueError."""
-        self.is_provisional = not self._path.exists()
+        self.is_provisional = not exists(self._path)
         saved = {} if self.is_provisional else parse_state(content := self._path.read_bytes())
         known = saved.get("adopted")
         if has_served := known is not None and _has_consul_served(consul_directory, known):
@@ -496,7 +497,7 @@ class LocalState:
             self.decisions.put(key, True)
         self._adopted = saved["adopted"]
         self.removed |= saved["removals"]  # `update` discards those that are still defined
-        is_outdated = self.lock_path.exists() and not self.lock_path.stat().st_mtime
+        is_outdated = exists(self.lock_path) and not self.lock_path.stat().st_mtime
         for check in (*checks, *(each.previous for each in self.deferred)):
             if isinstance(check, LocalCheck):
                 check.status = "critical"  # its initial status may be long outdated

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvstore.base.atomic_files import create_new, sync_file
+from kvstore.base.paths import exists
 from kvstore.store.backup.bbolt_writer import BoltWriter
 from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.node.data.directory import DAMAGED_SUFFIX, apply_entries
@@ -119,7 +120,7 @@ def _intact_states(layout: Layout, copy: Path, skipped: list[str]) -> Iterator[P
     """Copies each state that passes verification to `copy`, and yields its source."""
     disk = OsDisk()
     trust = StoreMark(disk, layout.store_mark, cache_id(layout.store)).read()
-    stores = [layout.store] if layout.store.exists() else []
+    stores = [layout.store] if exists(layout.store) else []
     if stores and not trust.is_trusted:
         skipped.append(f"{stores.pop()}: {trust.value}")
     for path in (*stores, *snapshot.snapshots(disk, layout.snap)):
