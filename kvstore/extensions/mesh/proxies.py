@@ -101,4 +101,4 @@ class GatewayAcks(NamedTuple):
 
     by_node: Mapping[str, GatewayAck]
     is_complete: bool = True
-    """False if a member did not respond, or is too old to report them."""
+    """False if a member did not respond."""

@@ -219,7 +219,7 @@ class HealthChecker:
         self._needs_rescan = True
         """Whether a full rescan is needed."""
         self._members: frozenset[int] = frozenset()
-        """The members that held each kind of checker key at the last assignment."""
+        """The members that held a checker key at the last assignment."""
         self._lease = 0
         """The lease of this member's checker keys, or 0 if they must be written."""
         self._beat_at = 0.0

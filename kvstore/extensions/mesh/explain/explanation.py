@@ -451,7 +451,7 @@ def _problem(issuer: str, instance: Instance) -> str:
             by_issuer = parse_key_status(result.output)
             if issuer in by_issuer:
                 return by_issuer[issuer]
-    return "the agent has not fetched them yet; proxyless gRPC servers and older agents never do"
+    return "the agent has not fetched them yet; proxyless gRPC servers never do"
 
 
 # ---- protocol -----------------------------------------------------------------------------------

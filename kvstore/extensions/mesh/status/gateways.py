@@ -291,8 +291,7 @@ def _acknowledged(
     if count := sum(ack.revision >= revision for ack in acks if ack):
         return passed(PROGRAMMED, f"served by {count} of {len(processes)} gateways")
     if not context.acks.is_complete and None in acks:
-        message = "the gateway's member did not respond, or is too old to report its gateways"
-        return pending(PROGRAMMED, message)
+        return pending(PROGRAMMED, "the gateway's member did not respond")
     return failed(PROGRAMMED, "Pending", "no gateway has acknowledged this generation yet")
 
 
