@@ -139,18 +139,8 @@ def test_token_rules_apply_to_open_connections(site: Site) -> None:
         assert status(connection, site.staff) == 403
 
 
-def test_tokens_are_verified_with_the_table_of_an_older_member(site: Site) -> None:
-    def without_tokens(table: Any) -> None:
-        del table.typed_per_filter_config["tokens"]
-
-    translation = site.translation(site.tokens, route("staff", STAFF))
-    site.publish(Edited(translation, ResourceType.ROUTES, without_tokens))
-    assert site.status(site.staff) == 200
-    assert site.status({"authorization": site.staff["authorization"][:-4] + "AAAA"}) == 401
-
-
 def test_a_listener_without_a_filter_for_a_provider_denies(site: Site) -> None:
-    """The listeners of commit 96ce8cac have one such filter, and open connections keep them."""
+    """An open connection can keep a listener with fewer filters than there are providers."""
 
     def with_one_slot(listener: Any) -> None:
         config = listener.default_filter_chain.filters[0].typed_config

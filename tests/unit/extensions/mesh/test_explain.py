@@ -335,9 +335,7 @@ def test_missing_issuer_keys_are_reported() -> None:
         ),
     )
     found = [each for each in explain(world, "payment", "shop").findings if each.topic == "tokens"]
-    not_fetched = (
-        "the agent has not fetched them yet; proxyless gRPC servers never do"
-    )
+    not_fetched = "the agent has not fetched them yet; proxyless gRPC servers never do"
     unknown = "get a 401 because its keys are not loaded"
     assert [(each.passes, each.text) for each in found] == [
         (True, f"RequestAuthentication shop/a verifies tokens from {known}, {lost}, {unasked}"),
