@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import pkgutil
+import shutil
 import signal
 import socket
 import sys
@@ -36,6 +37,7 @@ def imitate_windows() -> None:
     for name in ("grpc.aio", "random", "uuid", *filter(find_spec, LIBRARIES)):
         import_module(name)
     socket.socketpair = partial(socket.socketpair, socket.AF_UNIX)  # Windows emulates it
+    shutil._rmtree_impl = shutil._rmtree_unsafe  # chosen at import; the other needs POSIX flags
     sys.modules.update(dict.fromkeys(POSIX_MODULES.split()))
     for module, names in POSIX_ATTRIBUTES.items():
         for name in names.split():
