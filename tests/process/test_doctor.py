@@ -334,7 +334,9 @@ def test_slow_disk_slow_link_wrong_clock_and_partition(tmp_path: Path) -> None:
         f"{ahead}; from kvstore.cli.main import main; main()",
         "serve",
     )
-    first.extra = ("--auto-compaction-retention=1h",)
+    for server in cluster.servers:
+        server.extra = ("--auto-compaction-quota-percent=0",)
+    first.extra += ("--auto-compaction-retention=1h",)
     with PeerProxy(random.Random(0)) as proxy:
         for server in cluster.servers:
             server.advertised_peer_port = proxy.add(server.name, server.peer_port)

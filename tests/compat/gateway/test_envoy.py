@@ -150,6 +150,8 @@ class GatewaySetup:
                 "canary": self.canary.server_port,
                 "streams": self.streams.port,
                 "echo": self.calls.port,
+                "unrouted": self.payment.server_port,
+                "unrouted-echo": self.calls.port,
             },
             self.documents,
             listen=[
@@ -272,7 +274,8 @@ def test_maintenance_timeout_and_overload_responses(env: GatewaySetup) -> None:
 def test_tls_settings_are_selected_by_sni(env: GatewaySetup) -> None:
     status, text = env.secure("shop.example.com")
     assert (status, json.loads(text)["program"]) == (200, "payment")
-    assert env.secure(f"payment.lb.{ZONE}")[0] == 200
+    assert env.secure(f"unrouted.lb.{ZONE}")[0] == 200
+    assert env.secure(f"payment.lb.{ZONE}")[0] == 404, "a routed service has no built-in name"
     assert env.secure("pay.example.com", with_client_certificate=True)[0] == 200
     with pytest.raises((ssl.SSLError, OSError, IndexError)):
         env.secure("pay.example.com")
@@ -334,7 +337,7 @@ def test_tcp_passthrough(env: GatewaySetup) -> None:
 @pytest.mark.nightly
 def test_bidirectional_grpc_stream(env: GatewaySetup) -> None:
     """Uses the gateway host name and waits for each echo before sending the next message."""
-    authority = ("grpc.default_authority", f"echo.lb.{ZONE}")
+    authority = ("grpc.default_authority", f"unrouted-echo.lb.{ZONE}")
     address = f"127.0.0.1:{env.gateway.port}"
     with grpc.insecure_channel(address, options=[authority]) as channel:
         talk = channel.stream_stream("/tests.Echo/Talk")
