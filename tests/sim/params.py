@@ -152,7 +152,7 @@ _CHOICES: Final[dict[str, tuple[int, ...]]] = {
 
 _RARE: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("kvstore.store.node.data.snapshots.SNAPSHOT_CHECK_S", (0.1, 0.3)),
-    ("kvstore.store.node.data.snapshots.SNAPSHOT_SEND_RETRY_S", (0.1,)),
+    ("kvstore.store.node.data.snapshot_sending.SNAPSHOT_SEND_RETRY_S", (0.1,)),
     ("kvstore.store.node.applier.APPLY_BATCH_ENTRIES", (1, 4)),
     ("kvstore.store.node.applier.APPLY_SLICE_OPERATIONS", (1, 2)),
     ("kvstore.store.node.applier.PREDICT_AFTER_SLICES", (0,)),

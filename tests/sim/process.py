@@ -265,7 +265,7 @@ class Process:
     def slow_down_defragmentation(self, copy_ns: int, total_ns: int) -> None:
         """Delays the copy of the store, and then the swap, during which the member is paused."""
         runtime, world = self._parts(), self.world
-        copies, quiesce, ends_ns = runtime.copies, runtime.swaps._quiesce, world.now_ns + total_ns
+        copies, quiesce, ends_ns = runtime.copies, runtime.swaps.quiesce, world.now_ns + total_ns
         assert isinstance(copies, SimWorker)
         copies.stalled_until_ns = world.now_ns + copy_ns
 
@@ -273,7 +273,7 @@ class Process:
             copies.stalled_until_ns = max(copies.stalled_until_ns, ends_ns)
             await quiesce()
 
-        runtime.swaps._quiesce = stall  # type: ignore[method-assign]
+        runtime.swaps.quiesce = stall  # type: ignore[method-assign]
 
     def wire_up(self) -> None:
         """Attaches the observers after recovery and before the first loop iteration."""

@@ -24,6 +24,8 @@ from kvstore.store.node.data.empty_start import GENESIS
 from kvstore.store.node.data.first_member import ConflictMarker
 from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.data.scrubbing import Scrubber
+from kvstore.store.node.data.snapshot_installing import SnapshotInstaller
+from kvstore.store.node.data.snapshot_sending import SnapshotSender
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.store_replacement import StoreSwaps
 from kvstore.store.node.errors import StopKind, StopReason
@@ -171,6 +173,8 @@ class MemberRuntime:
         self.snapshots = Snapshots(self)
         self.backups = Backups(self, partial(host.worker, "kvstore-backup"))
         self.swaps = StoreSwaps(self)
+        self.sender = SnapshotSender(self)
+        self.installer = SnapshotInstaller(self)
         self.scrubber = Scrubber(self)
         marker = ConflictMarker(config, host, self.log_reads, self.member_id)
         self._peer_history = PeerHistoryCheck(self, marker, fail)
@@ -241,9 +245,9 @@ class MemberRuntime:
             snapshot_dir=opened.files.snapshot_dir,
             on_messages=lambda arrived: self.loop.receive(self.disk_monitor.admitted(arrived)),
             on_unreachable=lambda peer_id: self.core.raft.report_unreachable(peer_id),
-            on_snapshot=lambda message, path: self.snapshots.received(message, path),
-            prepare_snapshot=lambda meta, path: self.snapshots.prepare(meta, path),
-            on_snapshot_offered=lambda size, is_done: self.snapshots.offered(size, is_done),
+            on_snapshot=lambda message, path: self.installer.received(message, path),
+            prepare_snapshot=lambda meta, path: self.installer.prepare(meta, path),
+            on_snapshot_offered=lambda size, is_done: self.installer.offered(size, is_done),
             rpc_handlers=self._rpc_handlers,
             cluster=self._cluster,
             removed=lambda member_id: member_id in self.core.machine.removed_members,
@@ -319,6 +323,7 @@ class MemberRuntime:
         if clean and self.core.is_leader:
             await self.hand_over(self.disk_monitor.leader_candidates)
         await self.snapshots.stop()
+        await self.sender.stop()
         self.core.close()
         self.peer_rpc.close()
         await self.peers.stop()
@@ -418,7 +423,7 @@ class MemberRuntime:
 
     def send_snapshot(self, peer_id: int) -> None:
         """Sends a snapshot to a peer, creating one if necessary."""
-        self.snapshots.send(peer_id)
+        self.sender.send(peer_id)
 
     def fetch(self, fetch: Fetch) -> None:
         """Reads entries from the WAL in the background.
@@ -452,7 +457,7 @@ class MemberRuntime:
             if error is not None:
                 self.loop.fail(error)
 
-        task = self._loop.create_task(self.swaps.install(persist))
+        task = self._loop.create_task(self.installer.install(persist))
         task.add_done_callback(report)
         self._install = task
 

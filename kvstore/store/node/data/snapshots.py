@@ -1,4 +1,4 @@
-"""Creates, sends and receives snapshots, and releases the WAL segments that they cover.
+"""Creates snapshots, and releases the WAL segments that they cover.
 
 *Periodic* snapshots allow the WAL to be truncated. One is taken when the WAL has grown by max(64
 MiB, half the database) and by at least --snapshot-count entries, which keeps the cost of copying
@@ -27,7 +27,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from pathlib import Path
 from typing import Protocol
 
 from kvstore.base import faults
@@ -43,36 +42,28 @@ from kvstore.store.node.limits import (
     SNAPSHOT_MAX_WAL_BYTES,
     SNAPSHOT_MIN_WAL_BYTES,
     SNAPSHOT_RETRY_S,
-    SNAPSHOT_SEND_RETRY_S,
     SPACE_REQUEST_S,
 )
-from kvstore.store.node.transport import PeerTransport
 from kvstore.store.storage.errors import CopyCanceledError, StorageError, StoreCorruptError
-from raft.errors import RaftError
-from raft.messages import InstallSnapshot
-from raft.types import SnapshotMeta
 
 _LOG = logging.getLogger(__name__)
 
 
-class _StoreReplacer(Protocol):
-    async def prepare(self, meta: SnapshotMeta, /) -> None: ...
-
-    def discard_prepared(self) -> None: ...
+class _Installer(Protocol):
+    def remove_abandoned(self) -> None: ...
 
 
 class _Runtime(StorageContext, Protocol):
     """The part of `MemberRuntime` that snapshots use."""
 
-    peers: PeerTransport
     disk_monitor: DiskMonitor
 
     @property
-    def swaps(self) -> _StoreReplacer: ...
+    def installer(self) -> _Installer: ...
 
 
 class Snapshots:
-    """Creates, sends and receives the snapshot files of one member."""
+    """Creates and retains the snapshot files of one member."""
 
     def __init__(self, runtime: _Runtime) -> None:
         self._runtime = runtime
@@ -81,16 +72,15 @@ class Snapshots:
         self._replacing_log_to: int | None = None
         """The last index before the segment that an unfinished `replace_log` has started."""
         self._copies_held = False
-        self._sends: dict[int, asyncio.Task[None]] = {}
         self._periodic: asyncio.Task[None] | None = None
         self._periodic_index = 0
         """The applied index when the last periodic snapshot began, or 0 if it was canceled."""
-        self._retained: list[SnapshotFile] = []
+        self.retained: list[SnapshotFile] = []
         """The snapshots from which this member may have to recover."""
         self.latest: SnapshotFile | None = None
         """The newest snapshot that is not ahead of the applied state."""
         self.rescan()
-        self._sent: dict[int, int] = {}
+        self.sent: dict[int, int] = {}
         """The index of the snapshot being sent to each follower, which will need the entries after
         it."""
         self._covered = 0
@@ -99,17 +89,15 @@ class Snapshots:
         self._requested_bytes = 0
         """The free space that a pending replacement of the store needs, or 0."""
         self._request_expires_at = 0.0
-        self._is_transfer_done: Callable[[], bool] = lambda: True
-        """Returns whether the latest incoming transfer has ended, so that it needs no files."""
 
     def start(self) -> None:
         """Starts taking periodic snapshots."""
         self._periodic = asyncio.get_running_loop().create_task(self._make_periodically())
 
     async def stop(self) -> None:
-        """Cancels snapshot creation and transfers in progress."""
+        """Cancels snapshot creation in progress."""
         self._copies_held = True
-        await cancel_and_wait(*self._sends.values(), self._periodic)
+        await cancel_and_wait(self._periodic)
 
     def hold_copies(self) -> None:
         """Aborts and blocks snapshot creation, because the store is about to be closed."""
@@ -190,8 +178,9 @@ class Snapshots:
         if missing <= 0:
             return
         ignored_ago_s = self._runtime.core.clock() - self._runtime.disk_monitor.leader_ignored_at
-        if ignored_ago_s <= self._runtime.timing.election_s and self._is_transfer_done():
-            self._remove_uninstalled()  # The leader offers no snapshot to a fenced member.
+        if ignored_ago_s <= self._runtime.timing.election_s:
+            # The leader offers no snapshot to a fenced member.
+            self._runtime.installer.remove_abandoned()
         async with self._create_lock:
             latest = self.latest
             gain = await self._gain(latest) if latest is not None else 0
@@ -199,7 +188,7 @@ class Snapshots:
             if max(gain, await self._gain(None)) < min(missing, worthwhile):
                 return
             self._was_short_of_space = True
-            if latest is not None and gain > 0 and await self._verify(latest):
+            if latest is not None and gain > 0 and await self.verify(latest):
                 _LOG.warning("the disk is nearly full; retaining only snapshot %s", latest.path)
                 await self._release_before(latest, alone=True)
         if await self._gain(None) > 0:
@@ -210,7 +199,7 @@ class Snapshots:
         runtime = self._runtime
         index = runtime.core.raft.applied_index if kept is None else kept.index
         segments = runtime.opened.wal.segments_through(index)
-        removed = [file for file in self._retained if file.index <= index and file != kept]
+        removed = [file for file in self.retained if file.index <= index and file != kept]
         added = self._files.store_sizes().in_use_bytes if kept is None else 0
         enough = self._enough_free_bytes()
         return await runtime.copies.run(
@@ -231,7 +220,7 @@ class Snapshots:
         if self._was_short_of_space and self._runtime.disk_monitor.free_bytes < needed:
             return False  # `_release_space` would remove it again.
         floor = self._runtime.core.raft.floor_index
-        usable = [file for file in self._retained if floor <= file.index <= applied]
+        usable = [file for file in self.retained if floor <= file.index <= applied]
         return floor > 0 and len(usable) < SNAPSHOT_FILES_RETAINED
 
     async def make(
@@ -267,7 +256,7 @@ class Snapshots:
         keep = 1 if alone else SNAPSHOT_FILES_RETAINED
         await runtime.copies.run(lambda: self._files.prune(keep, snapshot.path))
         # Another snapshot may have been received meanwhile.
-        self._retained = self._files.snapshots()
+        self.retained = self._files.snapshots()
         unneeded = (
             min(snapshot.index, runtime.core.raft.applied_index) if alone else self._unneeded()
         )
@@ -297,13 +286,13 @@ class Snapshots:
 
     async def verify_all(self) -> None:
         """Verifies the snapshots, and takes a new one if one is corrupt or missing."""
-        for file in list(self._retained):
+        for file in list(self.retained):
             async with self._create_lock:
-                is_intact = file not in self._retained or await self._verify(file)
+                is_intact = file not in self.retained or await self.verify(file)
             if not is_intact:
                 await self.make()
 
-    async def _verify(self, file: SnapshotFile) -> bool:
+    async def verify(self, file: SnapshotFile) -> bool:
         """Returns whether a snapshot is intact, and sets it aside otherwise."""
 
         def verify() -> bool:
@@ -319,7 +308,7 @@ class Snapshots:
 
         if await self._runtime.copies.run(verify):
             return True
-        self._retained = [each for each in self._retained if each != file]
+        self.retained = [each for each in self.retained if each != file]
         if self.latest == file:
             self.latest = None
         return False
@@ -328,58 +317,16 @@ class Snapshots:
         """Returns the last index that the WAL may release."""
         raft = self._runtime.core.raft
         # A snapshot that was received but not installed may be ahead of the state.
-        covered, before = min(min(self._retained).index, raft.applied_index), self._covered
+        covered, before = min(min(self.retained).index, raft.applied_index), self._covered
         self._covered = covered
         needed = [
             follower.match
             for follower in raft.progress().values()
             if follower.recent_active and follower.match >= raft.floor_index
         ]
-        return max(min([covered, *needed, *self._sent.values()]), min(before, covered))
+        return max(min([covered, *needed, *self.sent.values()]), min(before, covered))
 
-    # ---- sending ---------------------------------------------------------------------------
-
-    def send(self, peer_id: int) -> None:
-        """Sends a snapshot to a follower in the background, and reports the outcome to Raft."""
-        if peer_id in self._sends:
-            return
-        task = asyncio.get_running_loop().create_task(self._send(peer_id))
-        self._sends[peer_id] = task
-
-    async def _send(self, peer_id: int) -> None:
-        runtime = self._runtime
-        sent: int | None = None
-        try:
-            before = self.latest
-            file = await self._usable()
-            self._sent[peer_id] = file.index
-            meta = await self._checked(file, just_made=file != before)
-            message = runtime.core.raft.snapshot_message(peer_id, meta)
-            _LOG.info("sending snapshot at index %d to %x", file.index, peer_id)
-            if await runtime.peers.send_snapshot(peer_id, message, file.path):
-                sent = file.index
-        except StoreCorruptError as error:
-            runtime.loop.fail(error)
-        except (StorageError, RaftError, OSError, EOFError, TimeoutError) as error:
-            _LOG.warning("could not send a snapshot to %x: %s", peer_id, error)
-        except Exception:
-            # Raft waits for the outcome, so it must be reported after any error.
-            _LOG.exception("could not send a snapshot to %x", peer_id)
-        finally:
-            self._sent.pop(peer_id, None)
-        if sent is None:
-            await asyncio.sleep(SNAPSHOT_SEND_RETRY_S)
-        # Do this first, because Raft may request the next snapshot as soon as it knows the outcome.
-        del self._sends[peer_id]
-        runtime.core.raft.report_snapshot(peer_id, sent)
-        runtime.loop.wake()
-
-    async def _checked(self, file: SnapshotFile, *, just_made: bool) -> SnapshotMeta:
-        if not just_made and not await self._verify(file):
-            raise StorageError(f"{file.path} is corrupt; the next attempt takes a new snapshot")
-        return await self._runtime.copies.run(lambda: self._files.snapshot_meta(file))
-
-    async def _usable(self) -> SnapshotFile:
+    async def usable(self) -> SnapshotFile:
         """Returns a recent snapshot that the WAL continues from, creating one if necessary."""
         if self.latest is not None and self._is_recent(self.latest.index):
             return self.latest
@@ -396,69 +343,10 @@ class Snapshots:
         since = runtime.opened.wal.size_bytes_since(index)
         return since <= max(LOG_BEHIND_SNAPSHOT_BYTES, self._files.store_sizes().in_use_bytes // 8)
 
-    # ---- receiving -------------------------------------------------------------------------
-
-    def offered(self, size_bytes: int, is_done: Callable[[], bool]) -> None:
-        """Frees space for a snapshot that the leader is about to send."""
-        self._remove_uninstalled()
-        self._is_transfer_done = is_done
-        self.request_space(size_bytes)
-
-    def _remove_uninstalled(self) -> None:
-        """Removes snapshots that a stop, a crash or a new term kept from being installed.
-
-        Such a file could be the newest state left to salvage, so call this only after a message
-        from a leader: unless it has just been deposed, it has every committed entry. No transfer
-        may be in progress.
-        """
-        self._runtime.swaps.discard_prepared()
-        raft = self._runtime.core.raft
-        for file in self._retained:
-            if file.index > raft.commit_index and raft.pending_snapshot is None:
-                self._files.discard(file.path)
-                self.rescan()
-
-    async def prepare(self, meta: SnapshotMeta, path: Path) -> None:
-        """Prepares a received and verified snapshot before it is passed to Raft.
-
-        Raises StorageError if it cannot be installed, in which case the sender retries later.
-        """
-        if meta.index <= self._runtime.core.raft.commit_index:
-            return
-        try:
-            await self._runtime.swaps.prepare(meta)
-        except BaseException:
-            self._runtime.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
-            raise
-
-    def received(self, message: InstallSnapshot, path: Path) -> None:
-        """Passes a received and verified snapshot to Raft, and discards it if Raft does not need
-        it."""
-        runtime = self._runtime
-        runtime.core.receive([message])
-        runtime.loop.turn_now()
-        meta = message.meta
-        if runtime.core.raft.pending_snapshot == meta:
-            self._retained = [*self._retained, SnapshotFile(meta.index, meta.term, path)]
-            return
-        _LOG.info("discarding the snapshot at index %d, which is not needed", meta.index)
-        runtime.swaps.discard_prepared()
-        runtime.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
-
-    def _discard(self, path: Path) -> None:
-        """Removes a received snapshot that was not needed. Runs in the copy thread.
-
-        The file is kept if it is among the retained snapshots. That happens when a lost
-        acknowledgment made the leader resend the snapshot that this member's WAL starts from, or
-        when the snapshot has since been received again and accepted.
-        """
-        if all(path != file.path for file in self._retained):
-            self._files.discard(path)
-
     def rescan(self) -> None:
         """Lists the snapshot files, at startup and after one has been installed."""
-        self._retained = self._files.snapshots()
+        self.retained = self._files.snapshots()
         # A snapshot that was received but never installed may belong to another history, because
         # --force-new-cluster can replace its entries.
         applied = self._runtime.core.applier.applied_index
-        self.latest = max((file for file in self._retained if file.index <= applied), default=None)
+        self.latest = max((file for file in self.retained if file.index <= applied), default=None)

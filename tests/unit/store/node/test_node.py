@@ -368,15 +368,15 @@ async def test_snapshot_requested_while_reporting_the_previous_one_is_sent(tmp_p
     async with running(tmp_path, "a", "b") as nodes:
         leader = await nodes.leader()
         peer = next(each.member_id for each in nodes.by_name.values() if each is not leader)
-        snapshots, reports = runtime_of(leader).snapshots, list[int | None]()
+        sender, reports = runtime_of(leader).sender, list[int | None]()
 
         def report(_raft: RaftNode, peer_id: int, index: int | None) -> None:
             reports.append(index)
             if len(reports) == 1:
-                snapshots.send(peer_id)
+                sender.send(peer_id)
 
         with patch.object(RaftNode, "report_snapshot", report):
-            snapshots.send(peer)
+            sender.send(peer)
             await until_async(lambda: len(reports) == 2)
 
 
@@ -400,7 +400,7 @@ async def test_duplicate_snapshot_does_not_delete_the_installed_one(
         assert file is not None
         meta = runtime_of(back).opened.files.snapshot_meta(file)
         message = InstallSnapshot(leader.member_id, back.member_id, leader.term, meta)
-        snapshots.received(message, file.path)
+        runtime_of(back).installer.received(message, file.path)
         await runtime_of(back).copies.run(lambda: None)  # Wait for any pending removals.
         assert file.path.exists()
 
@@ -644,7 +644,7 @@ async def test_stop_cancels_a_running_defragmentation_and_rejects_the_next(
         copy_store = files.copy_store
 
         def copy_during_shutdown(*arguments) -> None:
-            time_limits.until(lambda: runtime_of(node).swaps._closed, "shutdown reaches the store")
+            time_limits.until(lambda: runtime_of(node).swaps.closed, "shutdown reaches the store")
             copy_store(*arguments)
 
         files.copy_store = copy_during_shutdown

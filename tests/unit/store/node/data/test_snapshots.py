@@ -13,6 +13,7 @@ import pytest
 
 from kvstore.base import faults
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
+from kvstore.store.node.data.snapshot_installing import SnapshotInstaller
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES
 from kvstore.store.peers.network import TcpNetwork
@@ -151,7 +152,7 @@ async def test_followers_cancel_only_a_periodic_snapshot_that_is_too_old(
             if case != "recent":
                 await put(node, b"k")
                 await forget_logs(node)
-            followers = asyncio.gather(snapshots._usable(), snapshots._usable())
+            followers = asyncio.gather(snapshots.usable(), snapshots.usable())
             await asyncio.sleep(0)
             resume.set()
             sent, shared = await followers
@@ -197,7 +198,7 @@ async def test_a_snapshot_for_a_follower_replaces_the_periodic_one(
         try:
             checks.reset_mock()
             checks.side_effect = resume.set
-            sent = await snapshots._usable()
+            sent = await snapshots.usable()
             finished_at = checks.await_count
             await until_async(lambda: checks.await_count > finished_at + 1)
         finally:
@@ -214,15 +215,15 @@ async def test_cleanup_of_a_stale_snapshot_does_not_delete_the_resent_copy(
 ) -> None:
     """The first copy has a stale term and is scheduled for removal. The re-elected leader then
     sends the same snapshot again."""
-    received, times, resent = Snapshots.received, [], threading.Event()
+    received, times, resent = SnapshotInstaller.received, [], threading.Event()
 
-    def receive_twice(snapshots: Snapshots, message: InstallSnapshot, path: Path) -> None:
+    def receive_twice(installer: SnapshotInstaller, message: InstallSnapshot, path: Path) -> None:
         if not times:
-            copies = snapshots._runtime.copies
+            copies = installer._runtime.copies
             copies.submit(resent.wait, lambda _value, _error: None)
-            received(snapshots, message._replace(term=message.term - 1), path)
+            received(installer, message._replace(term=message.term - 1), path)
         times.append(path)
-        received(snapshots, message, path)
+        received(installer, message, path)
         resent.set()
 
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -231,7 +232,7 @@ async def test_cleanup_of_a_stale_snapshot_does_not_delete_the_resent_copy(
         await behind.stop()
         await put(leader, b"k")
         await forget_logs(leader, *(n for n in nodes.by_name.values() if n is not behind))
-        monkeypatch.setattr(Snapshots, "received", receive_twice)
+        monkeypatch.setattr(SnapshotInstaller, "received", receive_twice)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until_async(lambda: back.stopped or back.revision == leader.revision)
         assert not back.stopped

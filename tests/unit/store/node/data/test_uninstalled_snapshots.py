@@ -235,17 +235,17 @@ async def test_a_member_that_a_transfer_fences_keeps_its_files_until_it_ends(
     async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
         leader, follower = await fall_behind(nodes)
         runtime, resumed = runtime_of(follower), asyncio.Event()
-        prepare, store = runtime.snapshots.prepare, runtime.opened.files._next_store
+        prepare, store = runtime.installer.prepare, runtime.opened.files._next_store
 
         async def prepare_slowly(meta, path):
             await prepare(meta, path)
             await resumed.wait()
             if fails:
-                del runtime.snapshots.prepare
+                del runtime.installer.prepare
                 raise OSError("the transfer fails here")
 
-        runtime.snapshots.prepare = prepare_slowly
-        fill_disk(monkeypatch, follower, lambda: runtime.swaps._prepared and store.exists())
+        runtime.installer.prepare = prepare_slowly
+        fill_disk(monkeypatch, follower, lambda: runtime.swaps.prepared and store.exists())
         await until_async(lambda: runtime.disk_monitor.fenced)
         await asyncio.sleep(5)
         assert store.exists()
@@ -263,7 +263,7 @@ async def test_a_deferred_snapshot_survives_another_offer(
         runtime, leader = runtime_of(follower), await nodes.leader()
         files = runtime.opened.files.snapshots()
         assert files[0].index == runtime.core.raft.pending_snapshot.index
-        runtime.snapshots.offered(ENOUGH_FREE_DISK_BYTES, lambda: True)
+        runtime.installer.offered(ENOUGH_FREE_DISK_BYTES, lambda: True)
         assert runtime.opened.files.snapshots() == files
         resume()
         await until_async(lambda: follower.revision == leader.revision)
@@ -300,7 +300,7 @@ async def test_a_prepared_store_is_removed_after_the_log_has_passed_its_snapshot
         leader = await nodes.leader()
         runtime = runtime_of(next(node for node in nodes.by_name.values() if node is not leader))
         files = runtime.opened.files
-        await runtime.swaps.prepare(files.snapshot_meta(files.snapshots()[0]))
+        await runtime.installer.prepare_store(files.snapshot_meta(files.snapshots()[0]))
         assert files._next_store.exists()
 
         def free_bytes(_disk, path):

@@ -1,0 +1,176 @@
+"""Takes over a snapshot that the leader has sent, and installs it when Raft accepts it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol
+
+from kvstore.base import faults
+from kvstore.store.node.data.backups import Backups
+from kvstore.store.node.data.directory import SnapshotFile
+from kvstore.store.node.data.interfaces import StorageContext
+from kvstore.store.node.data.snapshots import Snapshots
+from kvstore.store.node.data.store_replacement import StoreSwaps
+from raft.messages import InstallSnapshot
+from raft.node import Persist
+from raft.types import SnapshotMeta
+
+_LOG = logging.getLogger(__name__)
+
+
+class _Runtime(StorageContext, Protocol):
+    """The part of `MemberRuntime` that installing snapshots uses."""
+
+    snapshots: Snapshots
+    backups: Backups
+    swaps: StoreSwaps
+
+
+class SnapshotInstaller:
+    """Follows an incoming snapshot from the leader's offer to its installation."""
+
+    def __init__(self, runtime: _Runtime) -> None:
+        self._runtime = runtime
+        self._files = runtime.opened.files
+        self._snapshots = runtime.snapshots
+        self._swaps = runtime.swaps
+        self._is_transfer_done: Callable[[], bool] = lambda: True
+        """Returns whether the latest incoming transfer has ended, so that it needs no files."""
+
+    def offered(self, size_bytes: int, is_done: Callable[[], bool]) -> None:
+        """Frees space for a snapshot that the leader is about to send."""
+        self._remove_uninstalled()
+        self._is_transfer_done = is_done
+        self._snapshots.request_space(size_bytes)
+
+    def remove_abandoned(self) -> None:
+        """Like `_remove_uninstalled`, but does nothing during a transfer."""
+        if self._is_transfer_done():
+            self._remove_uninstalled()
+
+    def _remove_uninstalled(self) -> None:
+        """Removes snapshots that a stop, a crash or a new term kept from being installed.
+
+        Such a file could be the newest state left to salvage, so call this only after a message
+        from a leader: unless it has just been deposed, it has every committed entry. No transfer
+        may be in progress.
+        """
+        self._discard_prepared()
+        raft = self._runtime.core.raft
+        for file in self._snapshots.retained:
+            if file.index > raft.commit_index and raft.pending_snapshot is None:
+                self._files.discard(file.path)
+                self._snapshots.rescan()
+
+    async def prepare(self, meta: SnapshotMeta, path: Path) -> None:
+        """Prepares a received and verified snapshot before it is passed to Raft.
+
+        Raises StorageError if it cannot be installed, in which case the sender retries later.
+        """
+        if meta.index <= self._runtime.core.raft.commit_index:
+            return
+        try:
+            await self.prepare_store(meta)
+        except BaseException:
+            self._runtime.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
+            raise
+
+    def received(self, message: InstallSnapshot, path: Path) -> None:
+        """Passes a received and verified snapshot to Raft, and discards it if Raft does not need
+        it."""
+        runtime = self._runtime
+        runtime.core.receive([message])
+        runtime.loop.turn_now()
+        meta = message.meta
+        if runtime.core.raft.pending_snapshot == meta:
+            self._snapshots.retained = [
+                *self._snapshots.retained,
+                SnapshotFile(meta.index, meta.term, path),
+            ]
+            return
+        _LOG.info("discarding the snapshot at index %d, which is not needed", meta.index)
+        self._discard_prepared()
+        runtime.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
+
+    def _discard(self, path: Path) -> None:
+        """Removes a received snapshot that was not needed. Runs in the copy thread.
+
+        The file is kept if it is among the retained snapshots. That happens when a lost
+        acknowledgment made the leader resend the snapshot that this member's WAL starts from, or
+        when the snapshot has since been received again and accepted.
+        """
+        if all(path != file.path for file in self._snapshots.retained):
+            self._files.discard(path)
+
+    async def prepare_store(self, meta: SnapshotMeta) -> None:
+        """Extracts the store from a received snapshot before the snapshot is passed to Raft.
+
+        Extraction can take minutes. Raft persists nothing while it installs a snapshot, so doing it
+        then would keep this member from voting. Raises StorageError, leaving the state unchanged.
+        """
+        async with self._swaps.lock:
+            if not self._swaps.closed:
+                await self._extract(meta)
+
+    async def _extract(self, meta: SnapshotMeta) -> None:
+        runtime = self._runtime
+        self._swaps.prepared = None
+        runtime.snapshots.hold_copies()
+        try:
+            files = runtime.opened.files
+            await runtime.copies.run(
+                lambda: files.extract_store(meta.index, meta.term, lambda: self._swaps.closed)
+            )
+        finally:
+            runtime.snapshots.allow_copies()
+        self._swaps.prepared = meta
+
+    def _discard_prepared(self) -> None:
+        """Discards the prepared store, unless Raft is waiting to install its snapshot."""
+        if self._swaps.prepared not in (None, self._runtime.core.raft.pending_snapshot):
+            self._swaps.prepared = None
+            files = self._runtime.opened.files
+            self._runtime.copies.submit(files.drop_next_store, lambda _value, _error: None)
+
+    async def install(self, persist: Persist) -> None:
+        """Installs the received snapshot of `persist`.
+
+        1. Extract the new store next to the old one, unless `prepare` has done so. After a failure
+           or crash here, the old WAL and store remain in use, and the snapshot is just a spare.
+        2. Reset the WAL to the snapshot.
+        3. Rename the new store over the old one. After a crash before this step, recovery finds a
+           store that is older than the WAL and rebuilds it.
+        """
+        runtime = self._runtime
+        core = runtime.core
+        meta = persist.snapshot
+        assert meta is not None
+        async with self._swaps.lock:
+            if self._swaps.closed:
+                return  # The snapshot file stays, and the leader will resend what is missing.
+            await runtime.backups.wait_opened()
+            core.pause()
+            await self._swaps.quiesce()
+            hard_state = core.hard_state_after_snapshot(persist)
+            faults.point("install.before")
+            if self._swaps.prepared != meta:
+                await self._extract(meta)
+            self._swaps.prepared = None
+            runtime.snapshots.hold_copies()
+            try:
+                await runtime.loop.disk.run(
+                    lambda: runtime.opened.wal.reset(meta.index, meta.term, hard_state)
+                )
+                faults.point("install.log_reset")
+                machine = await self._swaps.take_next_store()
+            finally:
+                runtime.snapshots.allow_copies()
+            faults.point("install.store_replaced")
+            batch = core.installed(persist, machine)
+            core.hub.restored()
+            runtime.snapshots.rescan()
+            runtime.loop.installed(persist, batch)
+            faults.point("install.after")
+            _LOG.info("installed snapshot at index %d, term %d", meta.index, meta.term)
