@@ -19,22 +19,27 @@ from tests.support.faults.writers import Writers
 from tests.support.ports import free_ports
 from tests.support.servers import Server
 
-__all__ = ("LEAST_MEMBERS", "ROWS")
+__all__ = ("LEAST_MEMBERS", "ROWS", "catch_up")
 
-POLL_S: Final = 0.1
+POLL_S: Final = 0.05
 
 
 def join(side: Side, sizes: Sizes) -> dict[str, float]:
     """Measures how long a new learner takes to catch up under write load."""
     side.fill(sizes.keys_of_data, sizes.value_bytes)
     with _writing(side, sizes):
-        began = time.monotonic()
-        joined = _add_member(side)
-        try:
-            peak_mb = _wait_caught_up(side, joined, began + sizes.timeout_s)
-            return {"seconds": time.monotonic() - began, "peak anonymous MB": peak_mb}
-        finally:
-            joined.kill()
+        return catch_up(side, sizes)
+
+
+def catch_up(side: Side, sizes: Sizes) -> dict[str, float]:
+    """Adds a learner, and measures the time until it serves the leader's current revision."""
+    began = time.monotonic()
+    joined = _add_member(side)
+    try:
+        peak_mb = _wait_caught_up(side, joined, began + sizes.timeout_s)
+        return {"seconds": time.monotonic() - began, "peak anonymous MB": peak_mb}
+    finally:
+        joined.kill()
 
 
 def restart_after(side: Side, sizes: Sizes) -> dict[str, float]:
