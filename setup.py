@@ -25,7 +25,7 @@ from setuptools.errors import CompileError
 
 COMPILED = {
     "raft": "*",
-    "kvstore/base": "bounded_cache protobuf_wire timestamps",
+    "kvstore/base": "bounded_cache memory protobuf_wire timestamps",
     "kvstore/store/storage": "fault_points",
     "kvstore/store/storage/lmdb": "txn checksummed",
     "kvstore/store/storage/wal": "log format index writer",
