@@ -27,7 +27,7 @@ COMPILED = {
     "raft": "*",
     "kvstore/base": "bounded_cache memory protobuf_wire timestamps",
     "kvstore/store/storage": "fault_points",
-    "kvstore/store/storage/lmdb": "txn checksummed",
+    "kvstore/store/storage/lmdb": "txn checksummed bulk_scan leaf_nodes",
     "kvstore/store/storage/wal": "log format index writer",
     "kvstore/store/statemachine": "apply batch command write_txn prediction handlers "
     "change_journal leases machine mvcc results tables txn wire",
@@ -35,6 +35,7 @@ COMPILED = {
     "kvstore/store/statemachine/reads": "folder_cache key_counts range_cache ranges view",
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
     "kvstore/store/statemachine/znodes": "acls commands paths payloads reads records transaction",
+    "kvstore/store/backup": "bbolt_pages buckets",
     "kvstore/store/watch": "events hub index",
     "kvstore/store/node": "results applier loop member peer_rpc callbacks stages threads "
     "log_memory",

@@ -119,6 +119,17 @@ class MemoryReadTxn:
         items = list(islice(self.scan(table, stop=stop, reverse=True), max_keys))
         return [key for key, _ in items], [len(value) for _, value in items]
 
+    def value_sizes(self, table: str) -> Iterator[int]:
+        return (len(value) for _, value in self.scan(table))
+
+    def scan_batches(
+        self, table: str, counts: Iterable[int]
+    ) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        records = self.scan(table)
+        for count in counts:
+            items = list(islice(records, count))
+            yield [key for key, _ in items], [value for _, value in items]
+
     def count(self, table: str) -> int:
         return self._table(table).count
 

@@ -11,12 +11,11 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate, chain, islice
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import accumulate, islice, pairwise
 from typing import Final, NamedTuple
 
 from kvstore.store.backup.bbolt_format import (
-    BRANCH,
     BRANCH_ELEMENT,
     BUCKET,
     BUCKET_FLAG,
@@ -26,13 +25,16 @@ from kvstore.store.backup.bbolt_format import (
     PAGE_BYTES,
     pack_meta,
 )
+from kvstore.store.backup.bbolt_pages import branch, leaf
 
 Record = tuple[bytes, bytes]
+Batch = tuple[list[bytes], list[bytes]]
+"""The keys and the values of consecutive records."""
 
 _FIRST_PAGE: Final = 2
-_LEAF_CAPACITY: Final = 4 * PAGE_BYTES - HEADER.size
-"""The capacity of a four-page leaf. With single pages, 1 KB values would waste a quarter of
-each."""
+_LEAF_CAPACITY: Final = 16 * PAGE_BYTES - HEADER.size
+"""The capacity of a leaf. With single pages, 1 KB values would waste a quarter of each."""
+_SIZES_BATCH: Final = 10_000
 _MIN_FANOUT: Final = 4
 """The minimum capacity of a branch, in child pages. bbolt requires at least two children."""
 
@@ -42,21 +44,21 @@ class Bucket(NamedTuple):
 
     name: bytes
     longest_key: int
-    sizes: Callable[[], Iterator[Sequence[int]]]
-    """Yields the combined key and value size of each record in batches, last record first."""
-    records: Callable[[], Iterator[Record]]
+    value_sizes: Callable[[], Iterator[int]]
+    batches: Callable[[Iterable[int]], Iterator[Batch]]
+    """Yields the records in batches of the given lengths."""
 
 
 def in_memory(name: bytes, records: Sequence[Record]) -> Bucket:
     """Creates a bucket from a small, unsorted list of records."""
     ordered = sorted(records)
 
-    def sizes() -> Iterator[Sequence[int]]:
-        yield [len(key) + len(value) for key, value in reversed(ordered)]
+    def batches(counts: Iterable[int]) -> Iterator[Batch]:
+        for start, end in pairwise(accumulate(counts, initial=0)):
+            yield [key for key, _ in ordered[start:end]], [value for _, value in ordered[start:end]]
 
-    return Bucket(
-        name, max((len(key) for key, _ in ordered), default=0), sizes, lambda: iter(ordered)
-    )
+    longest_key = max((len(key) for key, _ in ordered), default=0)
+    return Bucket(name, longest_key, lambda: (len(value) for _, value in ordered), batches)
 
 
 class BoltWriter:
@@ -76,12 +78,13 @@ class BoltWriter:
         for bucket in sorted(buckets, key=lambda each: each.name):
             tree = _Tree(bucket, number)
             number = tree.end
+            self._trees.append(tree)
             if tree.is_empty:
                 directory.append((bucket.name, _EMPTY))
             else:
-                self._trees.append(tree)
                 directory.append((bucket.name, BUCKET.pack(tree.root, 0)))
-        self._directory = _leaf(_FIRST_PAGE, directory, BUCKET_FLAG)
+        names, values = [name for name, _ in directory], [value for _, value in directory]
+        self._directory = leaf(_FIRST_PAGE, 1, names, values, BUCKET_FLAG)
         self._pages = number
         self.size_bytes = number * PAGE_BYTES
 
@@ -101,7 +104,9 @@ class _Tree:
         self._start = start
         self._counts = array("H")
         """The number of records in each leaf."""
-        leaf_pages = self._count(bucket.sizes())
+        self._leaf_pages = array("I")
+        """The number of pages of each leaf."""
+        self._assign_leaves(bucket.value_sizes())
         self.is_empty = not self._counts
         element_bytes = BRANCH_ELEMENT.size + bucket.longest_key
         self._fanout = max((PAGE_BYTES - HEADER.size) // element_bytes, _MIN_FANOUT)
@@ -111,38 +116,37 @@ class _Tree:
         while level > 1:
             level = -(-level // self._fanout)
             branches += level
-        self.end = start + leaf_pages + branches * self._branch_pages
+        self.end = start + sum(self._leaf_pages) + branches * self._branch_pages
         """The page number after the last page."""
         self.root = self.end - self._branch_pages if branches else start
 
-    def _count(self, sizes: Iterator[Sequence[int]]) -> int:
-        """Assigns records to leaves, last record first. Returns the number of pages they occupy."""
-        pages = 0
+    def _assign_leaves(self, value_sizes: Iterator[int]) -> None:
+        """Assigns records to leaves, assuming that every key is as long as the longest."""
+        overhead = LEAF_ELEMENT.size + self._bucket.longest_key
         pending: list[int] = []
-        for batch in chain(sizes, (None,)):
-            pending += batch or ()
-            ends = list(accumulate((size + LEAF_ELEMENT.size for size in pending), initial=0))
+        is_last = False
+        while not is_last:
+            batch = [size + overhead for size in islice(value_sizes, _SIZES_BATCH)]
+            is_last = len(batch) < _SIZES_BATCH
+            pending += batch
+            ends = list(accumulate(pending, initial=0))
             first = 0
-            while ends[-1] - ends[first] > (_LEAF_CAPACITY if batch is not None else 0):
+            while ends[-1] - ends[first] > (0 if is_last else _LEAF_CAPACITY):
                 stop = max(bisect_right(ends, ends[first] + _LEAF_CAPACITY) - 1, first + 1)
                 self._counts.append(stop - first)
-                pages += _pages(HEADER.size + ends[stop] - ends[first])
+                self._leaf_pages.append(_pages(HEADER.size + ends[stop] - ends[first]))
                 first = stop
             pending = pending[first:]
-        self._counts.reverse()
-        return pages
 
     def pages(self) -> Iterator[bytes]:
         """Yields all pages in order."""
         number = self._start
         children: list[tuple[bytes, int]] = []
-        records = self._bucket.records()
-        for count in self._counts:
-            leaf_records = list(islice(records, count))
-            page = _leaf(number, leaf_records)
-            yield page
-            children.append((leaf_records[0][0], number))
-            number += len(page) // PAGE_BYTES
+        batches = self._bucket.batches(self._counts)
+        for (keys, values), pages in zip(batches, self._leaf_pages, strict=True):
+            yield leaf(number, pages, keys, values, 0)
+            children.append((keys[0], number))
+            number += pages
         while len(children) > 1:
             parents: list[tuple[bytes, int]] = []
             branches = -(-len(children) // self._fanout)
@@ -151,7 +155,7 @@ class _Tree:
                 branch_children = children[
                     at * len(children) // branches : (at + 1) * len(children) // branches
                 ]
-                yield _branch(number, branch_children, self._branch_pages)
+                yield branch(number, self._branch_pages, branch_children)
                 parents.append((branch_children[0][0], number))
                 number += self._branch_pages
             children = parents
@@ -160,33 +164,6 @@ class _Tree:
 
 def _pages(size: int) -> int:
     return -(-size // PAGE_BYTES)
-
-
-def _leaf(number: int, records: Sequence[Record], flags: int = 0) -> bytes:
-    offset = len(records) * LEAF_ELEMENT.size
-    elements = []
-    for key, value in records:
-        elements.append(LEAF_ELEMENT.pack(flags, offset, len(key), len(value)))
-        offset += len(key) + len(value) - LEAF_ELEMENT.size
-    return _page(number, LEAF, elements, chain.from_iterable(records))
-
-
-def _branch(number: int, children: Sequence[tuple[bytes, int]], pages: int) -> bytes:
-    offset = len(children) * BRANCH_ELEMENT.size
-    elements = []
-    for key, page in children:
-        elements.append(BRANCH_ELEMENT.pack(offset, len(key), page))
-        offset += len(key) - BRANCH_ELEMENT.size
-    return _page(number, BRANCH, elements, (key for key, _ in children), pages)
-
-
-def _page(
-    number: int, kind: int, elements: Sequence[bytes], data: Iterator[bytes], pages: int = 0
-) -> bytes:
-    body = b"".join(chain(elements, data))
-    pages = max(pages, _pages(HEADER.size + len(body)))
-    head = HEADER.pack(number, kind, len(elements), pages - 1)
-    return (head + body).ljust(pages * PAGE_BYTES, b"\0")
 
 
 _EMPTY: Final = BUCKET.pack(0, 0) + HEADER.pack(0, LEAF, 0, 0)

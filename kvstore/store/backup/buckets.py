@@ -47,7 +47,12 @@ LONGEST_REVISION: Final = _REVISION_BYTES + len(TOMBSTONE_MARK)
 
 def stored_revision(key: bytes) -> bytes:
     """Converts a key of the `revisions` table to etcd's encoding."""
-    return key[:_MAIN_BYTES] + _SEPARATOR + key[_MAIN_BYTES:]
+    return stored_revisions([key])[0]
+
+
+def stored_revisions(keys: list[bytes]) -> list[bytes]:
+    """Calls `stored_revision` for each key."""
+    return [key[:_MAIN_BYTES] + _SEPARATOR + key[_MAIN_BYTES:] for key in keys]
 
 
 def revision_key_of(stored: bytes) -> bytes | None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
@@ -18,7 +18,7 @@ import msgpack
 
 from kvstore.pb import auth_pb2, etcd_files_pb2
 from kvstore.store.backup import buckets
-from kvstore.store.backup.bbolt_writer import Bucket, Record, in_memory
+from kvstore.store.backup.bbolt_writer import Batch, Bucket, Record, in_memory
 from kvstore.store.statemachine.auth.state import AuthState
 from kvstore.store.statemachine.leases import load_leases
 from kvstore.store.statemachine.membership import conf_state
@@ -27,8 +27,6 @@ from kvstore.store.statemachine.tables import JOURNAL, REVISIONS, lease_id
 from kvstore.store.statemachine.write_txn import AppliedState
 from kvstore.store.storage.store import ReadTxn
 
-_BATCH_KEYS: Final = 300
-"""A batch of this many records stays in the CPU cache, which makes the scan three times as fast."""
 JOURNAL_CHUNK_RECORDS: Final = 1_000
 """The number of journal records that are compressed together."""
 
@@ -40,8 +38,8 @@ def exported_buckets(txn: ReadTxn, time_marks: bytes = b"") -> list[Bucket]:
         Bucket(
             buckets.KEY,
             buckets.LONGEST_REVISION,
-            lambda: _revision_sizes(txn),
-            lambda: ((buckets.stored_revision(key), kv) for key, kv in txn.scan(REVISIONS)),
+            lambda: txn.value_sizes(REVISIONS),
+            lambda counts: _revisions(txn, counts),
         ),
         in_memory(buckets.META, _meta(txn, state)),
         in_memory(buckets.LEASE, _leases(txn)),
@@ -53,15 +51,9 @@ def exported_buckets(txn: ReadTxn, time_marks: bytes = b"") -> list[Bucket]:
     ]
 
 
-def _revision_sizes(txn: ReadTxn) -> Iterator[Sequence[int]]:
-    """Yields the sizes of all revision records in batches, newest first."""
-    stop = None
-    while True:
-        keys, sizes = txn.last_keys(REVISIONS, stop, _BATCH_KEYS)
-        if not keys:
-            return
-        yield [len(key) + 1 + size for key, size in zip(keys, sizes, strict=True)]
-        stop = keys[-1]
+def _revisions(txn: ReadTxn, counts: Iterable[int]) -> Iterator[Batch]:
+    for keys, values in txn.scan_batches(REVISIONS, counts):
+        yield buckets.stored_revisions(keys), values
 
 
 def _meta(txn: ReadTxn, state: AppliedState) -> list[Record]:

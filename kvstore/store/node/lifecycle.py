@@ -28,6 +28,7 @@ from kvstore.store.node.data.snapshot_installing import SnapshotInstaller
 from kvstore.store.node.data.snapshot_sending import SnapshotSender
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.store_replacement import StoreSwaps
+from kvstore.store.node.data.store_streams import StoreStreams
 from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.host import Host
 from kvstore.store.node.interfaces import Overlay
@@ -171,9 +172,10 @@ class MemberRuntime:
             self.peers, own, lambda: self.core.leader_id, self.timing.request_s
         )
         self.snapshots = Snapshots(self)
-        self.backups = Backups(self, partial(host.worker, "kvstore-backup"))
+        self.streams = StoreStreams(self, partial(host.worker, "kvstore-stream"))
+        self.backups = Backups(self)
         self.swaps = StoreSwaps(self)
-        self.sender = SnapshotSender(self)
+        self.sender = SnapshotSender(self, partial(host.worker, "kvstore-stream"))
         self.installer = SnapshotInstaller(self)
         self.scrubber = Scrubber(self)
         marker = ConflictMarker(config, host, self.log_reads, self.member_id)
@@ -243,6 +245,7 @@ class MemberRuntime:
             config=self.config,
             metrics=self.metrics,
             snapshot_dir=opened.files.snapshot_dir,
+            received_store=opened.files.received_store,
             on_messages=lambda arrived: self.loop.receive(self.disk_monitor.admitted(arrived)),
             on_unreachable=lambda peer_id: self.core.raft.report_unreachable(peer_id),
             on_snapshot=lambda message, path: self.installer.received(message, path),

@@ -228,10 +228,16 @@ a slow snapshot transfer."""
 MAX_BACKUPS = 16
 """The maximum number of concurrent backups. Each uses a process and a thread, and prevents the
 store from reusing free pages."""
-MAX_BACKUP_GROWTH_BYTES = 256 * 1024**2
-BACKUP_GROWTH_CHECK_S = 1.0
-"""The store growth allowed during a backup, and the interval at which it is checked. Beyond it, the
-rest of the backup is spooled to a file, so that the store can reuse pages."""
+MAX_STREAM_GROWTH_BYTES = 256 * 1024**2
+STREAM_GROWTH_CHECK_S = 1.0
+"""The store growth allowed while a backup or snapshot is streamed, and the interval at which it is
+checked. Beyond it, the rest is spooled to a file, so that the store can reuse pages."""
+LIVE_SNAPSHOT_MIN_BYTES = 16 * 1024**2
+"""The smallest store that is streamed to a follower. Writing a snapshot file of a smaller one is
+faster than starting a subprocess."""
+DELAYED_WRITE_S = 0.025
+THROTTLED_STREAM_BYTES_PER_S = 128 * 1024**2
+"""While an entry waits longer than this to be applied, each stream is limited to this rate."""
 
 MIN_FREE_DISK_BYTES = 256 * 1024**2
 """The free space below which a member fences itself, before the WAL or the store can fail."""

@@ -114,6 +114,8 @@ class LocalMember:
     metrics: Metrics
     snapshot_dir: Path
     """The directory for received snapshot files, which use the storage layer's names."""
+    received_store: Path
+    """The file to which a snapshot's store is extracted. `prepare_snapshot` takes it over."""
     on_messages: Callable[[Sequence[Message]], None]
     on_unreachable: Callable[[int], None]
     """Called when a peer's connection is lost or messages to it are dropped."""
@@ -150,6 +152,18 @@ class LocalMember:
         return RestoreIdentity(self.incarnation().id, self.directory_id)
 
 
+class SnapshotContent(Protocol):
+    """The bytes of a snapshot file, which may be generated as they are read."""
+
+    size_bytes: int
+
+    async def read(self) -> bytes:
+        """Returns the next block, or b"" at the end. Raises StorageError.
+
+        The last block is returned only when all content is known to be intact.
+        """
+
+
 class PeerTransport(Protocol):
     """The connections to the other members. Only the coroutines may wait."""
 
@@ -165,7 +179,9 @@ class PeerTransport(Protocol):
     def send(self, peer_id: int, messages: Sequence[Message]) -> None:
         """Sends one turn's messages to a peer as a batch. They may be dropped."""
 
-    async def send_snapshot(self, peer_id: int, message: InstallSnapshot, path: Path) -> bool:
+    async def send_snapshot(
+        self, peer_id: int, message: InstallSnapshot, content: SnapshotContent
+    ) -> bool:
         """Sends a snapshot message and its file. Returns whether the peer accepted the snapshot."""
 
     async def call(self, peer_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:

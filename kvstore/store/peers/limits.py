@@ -98,11 +98,8 @@ CHUNK_BYTES: Final = 256 * 1024
 CHUNKS_UNWRITTEN_BYTES_MAX: Final = 8 * 1024**2
 """The size of received chunks waiting for the disk above which reading is paused."""
 
-SNAPSHOT_BYTES_PER_S: Final = 128 * 1024**2
-"""The bandwidth limit of a snapshot transfer, which leaves capacity for writes."""
-
 SNAPSHOT_IDLE_S: Final = 15.0
 """The idle timeout of a snapshot transfer."""
 
 SNAPSHOT_KEEPALIVE_S: Final = 3.0
-"""The keepalive interval of a receiver that is verifying a snapshot."""
+"""The keepalive interval of a sender or receiver that is verifying a snapshot."""

@@ -23,7 +23,6 @@ import random as random_module
 import ssl
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 from kvstore.base.tasks import TaskSet, cancel_and_wait
@@ -31,7 +30,7 @@ from kvstore.security.settings import TlsWrapper
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.errors import how_to_replace
 from kvstore.store.node.threads import ThreadWorker
-from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, LocalMember
+from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, LocalMember, SnapshotContent
 from kvstore.store.peers.address import (
     REMOVED,
     Address,
@@ -45,7 +44,6 @@ from kvstore.store.peers.limits import (
     FRAME_BYTES_MAX,
     HANDSHAKE_BYTES_MAX,
     QUERY_TIMEOUT_S,
-    SNAPSHOT_BYTES_PER_S,
     UNKNOWN_PEERS_MAX,
 )
 from kvstore.store.peers.link import Link
@@ -88,13 +86,11 @@ class TcpNetwork:
         server_tls: ssl.SSLContext | TlsWrapper | None = None,
         client_tls: DialTls | None = None,
         random: Callable[[], float] = random_module.random,
-        snapshot_bytes_per_s: float = SNAPSHOT_BYTES_PER_S,
     ) -> None:
         """The TLS arguments apply to `https` peer URLs. `random()` provides jitter in [0, 1)."""
         self.server_tls = server_tls
         self.client_tls = client_tls
         self.random = random
-        self.snapshot_bytes_per_s = snapshot_bytes_per_s
 
     def connect(self, local: LocalMember) -> Peers:
         """Creates the transport of one member."""
@@ -197,8 +193,10 @@ class Peers:
             self.cluster_id,
             self.member_id,
             self.local.snapshot_dir,
+            self.local.received_store,
             OsDisk(sync=not config.unsafe_no_fsync),
             ThreadWorker("peer-snapshots"),
+            ThreadWorker("peer-extraction"),
             self.local.on_snapshot,
             self.local.prepare_snapshot,
             self.local.on_snapshot_offered,
@@ -226,6 +224,7 @@ class Peers:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         if self._sink is not None:
             sink, self._sink = self._sink, None
+            await sink.extractor.close()
             await sink.worker.close()
 
     def update(self, members: Sequence[Member]) -> None:
@@ -297,7 +296,9 @@ class Peers:
             raise ConnectionError(f"member {peer_id:x} is not known")
         return await link.call(method, payload, timeout_s)
 
-    async def send_snapshot(self, peer_id: int, message: InstallSnapshot, path: Path) -> bool:
+    async def send_snapshot(
+        self, peer_id: int, message: InstallSnapshot, content: SnapshotContent
+    ) -> bool:
         """Sends a snapshot file. Returns whether the peer has verified and persisted it.
 
         Raises OSError, TimeoutError or StorageError if the transfer fails.
@@ -307,15 +308,7 @@ class Peers:
             raise ConnectionError(f"member {peer_id:x} is not known")
         began = time.perf_counter()
         send = self._sends.spawn(
-            send_snapshot(
-                self._dialer,
-                link.current_url,
-                message,
-                path,
-                sink=self._sink,
-                rate=self._network.snapshot_bytes_per_s,
-                window=link.window(),
-            )
+            send_snapshot(self._dialer, link.current_url, message, content, link.window())
         )
         try:
             await send

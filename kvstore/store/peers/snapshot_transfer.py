@@ -1,9 +1,9 @@
 """Transfers snapshot files between members, in checksummed chunks on a dedicated connection.
 
 The sender sends the InstallSnapshot message and then the file. The receiver writes a temporary file
-in its snapshot directory. Only after the file is complete, synced and verified does the receiver
-rename it, pass it to the member, and acknowledge it. After an earlier failure no file remains, and
-both sides log the error.
+in its snapshot directory, and extracts the store from it meanwhile (`snapshot_receiver`). Only
+after the file is complete, synced and verified does the receiver rename it, pass it to the member,
+and acknowledge it. After an earlier failure no file remains, and both sides log the error.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from typing import Any
 import google_crc32c
 
 from kvstore.base import faults
-from kvstore.base.tasks import running, wait_event
+from kvstore.base.tasks import cancel_and_wait, running, wait_event
 from kvstore.store.node.threads import Worker
-from kvstore.store.node.transport import no_preparation
+from kvstore.store.node.transport import SnapshotContent, no_preparation
 from kvstore.store.peers.address import SnapshotRejectedError
 from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.dialer import Dialer, OutboundConnection
@@ -36,7 +36,8 @@ from kvstore.store.peers.window import Window
 from kvstore.store.peers.wire import FrameError, FrameKind, Hello, Purpose, check_types, frame
 from kvstore.store.storage.disk import Disk
 from kvstore.store.storage.errors import StorageError
-from kvstore.store.storage.snapshot import SnapshotReceiver, check_free_space
+from kvstore.store.storage.snapshot import SnapshotHeader, check_free_space
+from kvstore.store.storage.snapshot_receiver import SnapshotReceiver
 from raft.messages import InstallSnapshot, from_wire, to_wire
 from raft.types import SnapshotMeta
 
@@ -50,9 +51,13 @@ class SnapshotSink:
     cluster_id: int
     member_id: int
     directory: Path
+    store: Path
+    """The file to which the store is extracted."""
     disk: Disk
     worker: Worker
-    """The thread that reads and writes snapshot files."""
+    """The thread that writes snapshot files."""
+    extractor: Worker
+    """The thread that reads them back and writes the store."""
     on_snapshot: Callable[[InstallSnapshot, Path], None]
     prepare: Callable[[SnapshotMeta, Path], Awaitable[None]] = no_preparation
     """Prepares a file before it is passed to `on_snapshot`. See `LocalMember`."""
@@ -112,7 +117,17 @@ class _SnapshotConnection(OutboundConnection):
     def _can_send(self) -> bool:
         return self.writable and (self._window is None or self._window.is_open())
 
-    async def wait_writable(self) -> None:
+    async def send(self, data: bytes) -> None:
+        """Sends data in chunks, unless the outcome is known. Raises TimeoutError."""
+        start = 0
+        while start < len(data) and not self.outcome.done():
+            chunk = data[start : start + self.chunk_bytes]
+            self.write(frame(FrameKind.CHUNK, google_crc32c.value(chunk), chunk))
+            start += len(chunk)
+            faults.point("transfer.chunk_sent")
+            await self._wait_writable()
+
+    async def _wait_writable(self) -> None:
         """Waits until another chunk may be sent. Raises TimeoutError if the receiver stalls."""
         while not (self._can_send() or self.outcome.done()):
             self._wakeup.clear()
@@ -135,48 +150,62 @@ async def send_snapshot(
     dialer: Dialer,
     url: str,
     message: InstallSnapshot,
-    path: Path,
-    *,
-    sink: SnapshotSink,
-    rate: float,
+    content: SnapshotContent,
     window: Window | None = None,
 ) -> None:
-    """Sends a snapshot file to `message.to`, at no more than `rate` bytes per second.
+    """Sends a snapshot to `message.to`.
 
     `window` limits the unacknowledged bytes; the simulator sends without one. Returns once
     the receiver has the whole file. Raises SnapshotRejectedError if it is rejected, another OSError
-    or TimeoutError on network errors, and StorageError if the file cannot be read.
+    or TimeoutError on network errors, and StorageError if the content cannot be read.
     """
-    loop = asyncio.get_running_loop()
     connection = _SnapshotConnection(window)
-    worker = sink.worker
-    file = await worker.run(lambda: sink.disk.open(path))
-    failure: BaseException | None = None
     try:
         faults.point("transfer.before_send")
         await dialer.dial(url, message.to, Purpose.SNAPSHOT, connection)
-        size_bytes = await worker.run(file.size)
-        connection.write(frame(FrameKind.SNAPSHOT, to_wire(message), size_bytes))
-        started, sent_bytes = loop.time(), 0
-        while sent_bytes < size_bytes and not connection.outcome.done():
-            chunk = await worker.run(partial(file.read_at, sent_bytes, connection.chunk_bytes))
-            if not chunk:
-                raise OSError(f"{path} was truncated while it was being sent")
-            connection.write(frame(FrameKind.CHUNK, google_crc32c.value(chunk), chunk))
-            sent_bytes += len(chunk)
-            faults.point("transfer.chunk_sent")
-            await connection.wait_writable()
-            ahead_s = started + sent_bytes / rate - loop.time()
-            if ahead_s > 0:
-                await asyncio.sleep(ahead_s)
+        connection.write(frame(FrameKind.SNAPSHOT, to_wire(message), content.size_bytes))
+        await _send_content(connection, content)
         error_message = await connection.verdict()
         if error_message:
             raise SnapshotRejectedError(error_message)
         faults.point("transfer.sent")
+    finally:
+        connection.abort("snapshot transfer finished")
+
+
+async def _send_content(connection: _SnapshotConnection, content: SnapshotContent) -> None:
+    """Sends each block once the next one has been read.
+
+    A read can take long, because it waits for a verification or a spool. Senders have no keepalive
+    frame, so single bytes of the block in hand keep the receiver from timing out.
+    """
+    block, left_bytes = b"", content.size_bytes
+    reading = asyncio.ensure_future(content.read())
+    failure: BaseException | None = None
+    try:
+        while left_bytes > 0 and not connection.outcome.done():
+            if not reading.done():
+                await asyncio.wait(
+                    (reading, connection.outcome),
+                    timeout=SNAPSHOT_KEEPALIVE_S,
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
+            if not reading.done():
+                await connection.send(block[:1])
+                block = block[1:]
+                continue
+            following = reading.result()
+            if not following:
+                raise OSError("the snapshot was truncated while it was being sent")
+            left_bytes -= len(following)
+            if left_bytes > 0:
+                reading = asyncio.ensure_future(content.read())
+            await connection.send(block)
+            block = following
+        await connection.send(block)
     except BaseException as error:
         failure = error
-    connection.abort("snapshot transfer finished")
-    await worker.run(file.close)
+    await cancel_and_wait(reading)
     if failure is not None:
         raise failure
 
@@ -203,6 +232,7 @@ class SnapshotReception:
         self._chunks: deque[bytes] = deque()
         self._unwritten_bytes = 0
         self._arrived = asyncio.Event()
+        self._extraction_error: BaseException | None = None
         self.task = asyncio.get_running_loop().create_task(self._receive(before))
 
     def lost(self) -> None:
@@ -302,21 +332,25 @@ class SnapshotReception:
         try:
             await worker.run(
                 lambda: opened.append(
-                    SnapshotReceiver(sink.disk, sink.directory, index=meta.index, term=meta.term)
+                    SnapshotReceiver(
+                        sink.disk, sink.directory, sink.store, index=meta.index, term=meta.term
+                    )
                 )
             )
             await worker.run(lambda: check_free_space(sink.disk, sink.directory, self._size_bytes))
             receiver = opened[0]
             await self._write_chunks(receiver)
-            path, header = await self._with_keepalives(worker.run(receiver.finish))
+            path, header = await self._with_keepalives(self._finish(receiver))
         except BaseException as error:
             failure = error
-        # Remove the unfinished file. The worker is a single thread, so this runs after any job in
+        # Remove the unfinished files. Each worker is a single thread, so this runs after any job in
         # progress, including the one that opens the file.
+        await sink.extractor.run(lambda: None)
         await worker.run(partial(_remove_unfinished, opened))
         if failure is not None:
             raise failure
         if header.cluster_id != sink.cluster_id or header.conf != meta.conf:
+            await worker.run(lambda: sink.disk.unlink(sink.store))
             await worker.run(lambda: sink.disk.unlink(path))
             raise OSError("the file is not the snapshot that was announced")
         return path
@@ -333,10 +367,25 @@ class SnapshotReception:
                 continue
             data = b"".join(self._chunks)
             self._chunks.clear()
-            await self._sink.worker.run(partial(receiver.write, data))
+            if await self._sink.worker.run(partial(receiver.write, data)):
+                self._sink.extractor.submit(receiver.extract, self._extracted)
+            self._raise_extraction_error()
             self._unwritten_bytes -= len(data)
             faults.point("transfer.chunk_received")
             self._connection.pause_receiving(self._unwritten_bytes > CHUNKS_UNWRITTEN_BYTES_MAX)
+
+    def _extracted(self, _value: object, error: BaseException | None) -> None:
+        self._extraction_error = self._extraction_error or error
+
+    def _raise_extraction_error(self) -> None:
+        if self._extraction_error is not None:
+            raise self._extraction_error
+
+    async def _finish(self, receiver: SnapshotReceiver) -> tuple[Path, SnapshotHeader]:
+        await self._sink.worker.run(receiver.sync)
+        await self._sink.extractor.run(lambda: None)
+        self._raise_extraction_error()
+        return await self._sink.extractor.run(receiver.finish)
 
     async def _send_keepalives(self) -> None:
         while True:

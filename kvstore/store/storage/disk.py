@@ -454,20 +454,3 @@ def sleep_after(canceled: Event) -> Iterator[None]:
     began = time.monotonic()
     yield
     canceled.wait(time.monotonic() - began)
-
-
-class ChunkThrottle:
-    """A throttle for chunked I/O. Time spent between chunks counts toward the delay."""
-
-    def __init__(self, canceled: Event) -> None:
-        self._canceled = canceled
-        self._resume_at = 0.0
-
-    @contextmanager
-    def chunk(self) -> Iterator[None]:
-        """Waits out the previous chunk's remaining delay before running the block."""
-        self._canceled.wait(max(self._resume_at - time.monotonic(), 0.0))
-        began = time.monotonic()
-        yield
-        ended = time.monotonic()
-        self._resume_at = ended + (ended - began)

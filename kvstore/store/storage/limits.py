@@ -69,5 +69,8 @@ SPARE_TXNS: Final = 16
 COPY_CHUNK_BYTES: Final = SNAPSHOT_CHUNK_BYTES
 """The chunk size for streaming a copy of the store."""
 
+STREAM_BLOCK_BYTES: Final = 4 * SNAPSHOT_CHUNK_BYTES
+"""How much of a backup or snapshot a thread passes to the event loop at a time."""
+
 COPY_PIPE_BYTES: Final = 1024**2
 """How far LMDB may run ahead of the consumer of a copy. This is the size of one LMDB write."""

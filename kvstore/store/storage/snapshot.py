@@ -42,6 +42,7 @@ from raft.types import ConfState
 FORMAT: Final = 1
 _MAGIC: Final = b"KVSNAP\r\n"
 _FRAME: Final = struct.Struct(">BII")
+FRAME_HEADER_BYTES: Final = _FRAME.size
 _HEADER, _CHUNK, _TRAILER = 1, 2, 3
 _TRAILER_BYTES_MAX: Final = _FRAME.size + 1 + 9 + 9
 """The maximum size of a trailer frame, which holds a list of two integers."""
@@ -101,7 +102,7 @@ def write_snapshot(
         return writer.finish(check, stop)
 
 
-class _Frames:
+class FrameEncoder:
     """Encodes the framing around the chunks of an image."""
 
     def __init__(self) -> None:
@@ -111,16 +112,7 @@ class _Frames:
 
     def begin(self, header: SnapshotHeader) -> bytes:
         """Returns the magic number and the header frame."""
-        conf, engine = header.conf, header.engine
-        fields = [
-            FORMAT,
-            header.index,
-            header.term,
-            [conf.voters, conf.learners],
-            header.cluster_id,
-            [engine.name, engine.version, engine.page_bytes],
-        ]
-        payload = msgpack.packb(fields)
+        payload = encode_header(header)
         return b"".join((_MAGIC, self._head(_HEADER, payload), payload))
 
     def chunk_header(self, chunk: bytes) -> bytes:
@@ -140,7 +132,14 @@ class _Frames:
         return start + self._chain.to_bytes(4, "big")
 
 
-class _TempSnapshot:
+def framed_bytes(header: SnapshotHeader, image_bytes: int) -> int:
+    """Returns the size of a snapshot whose chunks, except the last, have SNAPSHOT_CHUNK_BYTES."""
+    chunks = -(-image_bytes // SNAPSHOT_CHUNK_BYTES)
+    payloads = encode_header(header) + msgpack.packb([image_bytes, chunks])
+    return len(_MAGIC) + (chunks + 2) * _FRAME.size + len(payloads) + image_bytes
+
+
+class TempSnapshot:
     """A temporary snapshot file. It is removed if the `with` block exits before it is published."""
 
     def __init__(self, disk: Disk, directory: Path, name: str) -> None:
@@ -190,12 +189,8 @@ class _TempSnapshot:
             self._file.datasync()
             self._synced = self._position
 
-    def _publish(
-        self,
-        check: Callable[[Path], None] = lambda _path: None,
-        stop: Callable[[], bool] = lambda: False,
-    ) -> SnapshotHeader:
-        """Syncs the file, verifies it by reading it back, and then durably renames it."""
+    def sync(self) -> None:
+        """Syncs and closes the complete file."""
         assert self._file is not None, "the snapshot is finished"
         self._flush()
         disk_point("snapshot.before_sync", self._temp_path)
@@ -203,7 +198,11 @@ class _TempSnapshot:
         disk_point("snapshot.after_sync", self._temp_path)
         self._file.close()
         self._file = None
-        header = verify(self._disk, self._temp_path, stop)
+
+    def _publish(
+        self, header: SnapshotHeader, check: Callable[[Path], None] = lambda _path: None
+    ) -> None:
+        """Durably renames the file, which has been read back and has this header."""
         _check_name(self._temp_path, self._path.name, header)
         check(self._temp_path)
         disk_point("snapshot.read_back", self._temp_path)
@@ -212,15 +211,14 @@ class _TempSnapshot:
         disk_point("snapshot.after_rename", self._path)
         self._disk.sync_dir(self._path.parent)
         disk_point("snapshot.after_dir_sync", self._path)
-        return header
 
 
-class SnapshotWriter(_TempSnapshot):
+class SnapshotWriter(TempSnapshot):
     """Writes a snapshot from a header and image chunks. Use it as a context manager."""
 
     def __init__(self, disk: Disk, directory: Path, header: SnapshotHeader) -> None:
         super().__init__(disk, directory, snapshot_name(header.index, header.term))
-        self._frames = _Frames()
+        self._frames = FrameEncoder()
         self._append(self._frames.begin(header))
 
     def write(self, chunk: bytes) -> None:
@@ -241,7 +239,8 @@ class SnapshotWriter(_TempSnapshot):
         once `stop` returns True.
         """
         self._append(self._frames.end())
-        self._publish(check, stop)
+        self.sync()
+        self._publish(verify(self._disk, self._temp_path, stop), check)
         return self._path
 
 
@@ -261,22 +260,6 @@ def check_free_space(disk: Disk, directory: Path, size_bytes: int) -> None:
         )
 
 
-class SnapshotReceiver(_TempSnapshot):
-    """Writes a snapshot file received from another member. Use it as a context manager."""
-
-    def __init__(self, disk: Disk, directory: Path, *, index: int, term: int) -> None:
-        super().__init__(disk, directory, snapshot_name(index, term))
-
-    def write(self, raw: bytes) -> None:
-        """Appends raw bytes to the file."""
-        self._append(raw)
-
-    def finish(self) -> tuple[Path, SnapshotHeader]:
-        """Like `SnapshotWriter.finish`, but also verifies that this is the announced snapshot."""
-        header = self._publish()
-        return self._path, header
-
-
 def raw_chunks(disk: Disk, path: Path, size_bytes: int) -> Iterator[bytes]:
     """Yields the raw bytes of a snapshot file in chunks, for sending."""
     with closing(disk.open(path)) as file:
@@ -290,7 +273,7 @@ def verify(disk: Disk, path: Path, stop: Callable[[], bool] = lambda: False) -> 
     """Reads a whole snapshot from the device and returns its header. Raises SnapshotCorruptError,
     or CopyCanceledError once `stop` returns True."""
     with closing(_frames(disk, path)) as frames:
-        header = _header(path, next(frames))
+        header = parse_header(path, next(frames))
         if any(stop() for _ in frames):
             raise CopyCanceledError(path)
     return header
@@ -299,7 +282,7 @@ def verify(disk: Disk, path: Path, stop: Callable[[], bool] = lambda: False) -> 
 def read_header(disk: Disk, path: Path) -> SnapshotHeader:
     """Returns a snapshot's header without verifying the rest of the file."""
     with closing(disk.open(path)) as file:
-        return _header(path, next(_read_frames(file, path)))
+        return parse_header(path, next(read_frames(file, path)))
 
 
 def describe_foreign(disk: Disk, directory: Path, cluster_id: int) -> str:
@@ -319,8 +302,8 @@ def quick_check(disk: Disk, path: Path) -> None:
     """Raises SnapshotCorruptError if the file is truncated, misnamed or not a snapshot. Reads only
     its ends."""
     with closing(disk.open(path)) as file:
-        payload = next(_read_frames(file, path))
-        _header(path, payload)
+        payload = next(read_frames(file, path))
+        parse_header(path, payload)
         size = file.size()
         end = file.read_at(max(0, size - _TRAILER_BYTES_MAX), _TRAILER_BYTES_MAX)
     # The trailer determines the expected file size. Its own length varies, so search for it.
@@ -398,7 +381,7 @@ def extract_to(disk: Disk, path: Path, target: Path) -> SnapshotHeader:
     with closing(disk.create(target)) as file:
         try:
             frames = _frames(disk, path)
-            header = _header(path, next(frames))
+            header = parse_header(path, next(frames))
             position = synced = 0
             for chunk in frames:
                 file.write_at(position, chunk)
@@ -441,10 +424,11 @@ def _frames(disk: Disk, path: Path) -> Generator[bytes]:
     """Yields the verified payloads: the header, then the image chunks."""
     with closing(disk.open(path)) as file:
         file.drop_cache()
-        yield from _read_frames(file, path)
+        yield from read_frames(file, path)
 
 
-def _read_frames(file: File, path: Path) -> Iterator[bytes]:
+def read_frames(file: File, path: Path) -> Iterator[bytes]:
+    """Like `_frames`, for an open file. It reads no further than the next frame's header."""
     if file.read_at(0, len(_MAGIC)) != _MAGIC:
         raise SnapshotCorruptError(path, 0, "not a snapshot file")
     position, chain = len(_MAGIC), 0
@@ -493,7 +477,23 @@ def _check_name(path: Path, name: str, header: SnapshotHeader) -> None:
         )
 
 
-def _header(path: Path, payload: bytes) -> SnapshotHeader:
+def encode_header(header: SnapshotHeader) -> bytes:
+    """Returns the payload of the header frame."""
+    conf, engine = header.conf, header.engine
+    fields = [
+        FORMAT,
+        header.index,
+        header.term,
+        [conf.voters, conf.learners],
+        header.cluster_id,
+        [engine.name, engine.version, engine.page_bytes],
+    ]
+    payload: bytes = msgpack.packb(fields)
+    return payload
+
+
+def parse_header(path: Path, payload: bytes) -> SnapshotHeader:
+    """Decodes the payload of the header frame. Raises SnapshotCorruptError."""
     try:
         version, *fields = msgpack.unpackb(payload, use_list=False)
         if version != FORMAT:

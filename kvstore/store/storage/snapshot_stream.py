@@ -1,7 +1,7 @@
-"""Streams a backup to a client, generating it from the store as it is read.
+"""Streams a backup or a snapshot, generating it from the store as it is read.
 
-Nothing is written to the local disk. However, until the client has read everything, the store
-cannot reuse pages that puts replace, so its file grows. For a slow client, the remainder is
+Nothing is written to the local disk. However, until the receiver has read everything, the store
+cannot reuse pages that puts replace, so its file grows. For a slow receiver, the remainder is
 therefore spilled to a file.
 """
 
@@ -13,9 +13,10 @@ from pathlib import Path
 from threading import Event
 from typing import Protocol
 
-from kvstore.store.storage.disk import ChunkThrottle, Disk
+from kvstore.store.storage.disk import Disk, File
 from kvstore.store.storage.errors import CopyCanceledError, StoreFailedError
-from kvstore.store.storage.limits import THROTTLED_READ_BYTES
+from kvstore.store.storage.limits import SNAPSHOT_CHUNK_BYTES, STREAM_BLOCK_BYTES
+from kvstore.store.storage.snapshot import FrameEncoder, SnapshotHeader, framed_bytes
 
 
 class Image(Protocol):
@@ -26,7 +27,7 @@ class Image(Protocol):
         """The total length, known in advance."""
 
     def read(self) -> bytes:
-        """Returns up to COPY_CHUNK_BYTES; short at the end, then empty. Raises StorageError."""
+        """Returns the next block, or b"" at the end. Raises StorageError."""
 
     def stop(self) -> None:
         """Interrupts a `read` in progress. Thread-safe."""
@@ -35,13 +36,42 @@ class Image(Protocol):
         """Discards the unread remainder. Idempotent."""
 
 
+class FramedImage:
+    """The bytes of a snapshot file with this header and image. Implements `Image`.
+
+    The image's blocks, except the last, must be multiples of SNAPSHOT_CHUNK_BYTES.
+    """
+
+    def __init__(self, header: SnapshotHeader, image: Image) -> None:
+        self.header = header
+        self.size_bytes = framed_bytes(header, image.size_bytes)
+        self.stop, self.close = image.stop, image.close
+        self._image = image
+        self._blocks = self._frame_blocks()
+
+    def read(self) -> bytes:
+        return next(self._blocks, b"")
+
+    def _frame_blocks(self) -> Generator[bytes]:
+        frames = FrameEncoder()
+        parts = [frames.begin(self.header)]
+        left_bytes = self._image.size_bytes
+        while block := self._image.read():
+            for start in range(0, len(block), SNAPSHOT_CHUNK_BYTES):
+                chunk = block[start : start + SNAPSHOT_CHUNK_BYTES]
+                parts += (frames.chunk_header(chunk), chunk)
+            if not (left_bytes := left_bytes - len(block)):
+                parts.append(frames.end())
+            yield b"".join(parts)
+            parts = []
+
+
 class SnapshotStream:
-    """A throttled reader of an image. Only `stop` is thread-safe."""
+    """A reader of an image. Only `stop` is thread-safe."""
 
     def __init__(self, image: Image) -> None:
         """Takes ownership of the image, closing it when it is exhausted or the stream is closed."""
         self._stopped = Event()
-        self._throttle = ChunkThrottle(self._stopped)
         self.free_space: Callable[[], None] = lambda: None
         """Gradually frees the space of the file written by `spill`. Call it after `close`."""
         self._image = image
@@ -50,9 +80,8 @@ class SnapshotStream:
         self._is_spilled = False
 
     def read(self) -> bytes:
-        """Returns the next chunk, or b"" at the end. Throttled between chunks (see `pace`)."""
-        with self._throttle.chunk():
-            chunk = next(self._chunks, b"")
+        """Returns the next chunk, or b"" at the end."""
+        chunk = next(self._chunks, b"")
         self._left_bytes -= len(chunk)
         if self._left_bytes if not chunk else self._left_bytes < 0:
             raise StoreFailedError(
@@ -63,15 +92,18 @@ class SnapshotStream:
     def spill(self, disk: Disk, path: Path) -> None:
         """Releases the store by spilling the remainder to a file and reading from there.
 
-        The file is unlinked immediately. Further calls do nothing. If spilling fails, the next
-        `read` fails too.
+        The file is unlinked immediately. Further calls do nothing. If spilling fails, the store is
+        released as well, and the next `read` fails.
         """
         if self._is_spilled:
             return
         self._is_spilled = True
         remainder = self._chunks
         self._chunks = self._read_back(disk, path, remainder)
-        next(self._chunks)
+        try:
+            next(self._chunks)
+        finally:
+            self._image.close()
 
     def _read_back(self, disk: Disk, path: Path, remainder: Generator[bytes]) -> Generator[bytes]:
         """Writes the remainder to the file, yields an empty chunk, and then reads the file back."""
@@ -85,7 +117,7 @@ class SnapshotStream:
                 position += len(chunk)
             yield b""
             position = 0
-            while chunk := file.read_at(position, THROTTLED_READ_BYTES):
+            while chunk := file.read_at(position, STREAM_BLOCK_BYTES):
                 yield chunk
                 position += len(chunk)
 
@@ -103,3 +135,38 @@ class SnapshotStream:
         while chunk := self._image.read():
             yield chunk
         self._image.close()
+
+
+class LiveSnapshot(SnapshotStream):
+    """A stream of a snapshot that is not written to a file."""
+
+    def __init__(self, image: FramedImage) -> None:
+        super().__init__(image)
+        self.header = image.header
+
+
+class FileImage:
+    """Reads a snapshot file in blocks. Call all methods from one thread."""
+
+    def __init__(self, disk: Disk, path: Path) -> None:
+        self._disk = disk
+        self._path = path
+        self._file: File | None = None
+        self._position = self.size_bytes = 0
+
+    def open(self) -> None:
+        """Opens the file and sets `size_bytes`."""
+        self._file = self._disk.open(self._path)
+        self.size_bytes = self._file.size()
+
+    def read(self) -> bytes:
+        """Returns the next block, or b"" at the end."""
+        assert self._file is not None, "the file is not open"
+        block = self._file.read_at(self._position, STREAM_BLOCK_BYTES)
+        self._position += len(block)
+        return block
+
+    def close(self) -> None:
+        """Closes the file if it is open."""
+        if self._file is not None:
+            self._file.close()

@@ -89,6 +89,18 @@ class ReadTxn(Protocol):
         `max_keys` keys, fewer if keys are long, and none only when the table is exhausted.
         """
 
+    def value_sizes(self, table: str) -> Iterator[int]:
+        """Yields the size of each value of a table without long keys, in order and unverified."""
+
+    def scan_batches(
+        self, table: str, counts: Iterable[int]
+    ) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Yields the keys and the values of a whole table without long keys, `counts` at a time.
+
+        This costs a third as much as `scan`. Raises StoreCorruptError unless the counts add up to
+        the number of records that the table has and should have.
+        """
+
     def count(self, table: str) -> int:
         """Returns the number of records in the table."""
 

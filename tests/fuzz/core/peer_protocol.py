@@ -170,6 +170,7 @@ def _local_member(directory: Path) -> LocalMember:
         config=config,
         metrics=Metrics(),
         snapshot_dir=directory / "snap",
+        received_store=directory / "next.received",
         on_messages=lambda _messages: None,
         on_unreachable=lambda _peer: None,
         on_snapshot=lambda _message, path: path.unlink(),
@@ -220,7 +221,14 @@ class _PeerPort(_Port):
         peers.update([Member(_PEER, "two", ("http://127.0.0.1:1",), (), False)])
         self._worker = ThreadWorker("fuzz-snapshots")
         peers._sink = SnapshotSink(
-            _CLUSTER, _OWN, snapshots, OsDisk(sync=False), self._worker, local.on_snapshot
+            _CLUSTER,
+            _OWN,
+            snapshots,
+            local.received_store,
+            OsDisk(sync=False),
+            self._worker,
+            self._worker,
+            local.on_snapshot,
         )
         self._server = PeerServer(peers)
         self._directory = snapshots

@@ -11,12 +11,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import Code, EtcdError
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, LocalMember
+from kvstore.store.node.transport import (
+    LEADER_QUERY,
+    MEMBERS_QUERY,
+    Cluster,
+    LocalMember,
+    SnapshotContent,
+)
 from kvstore.store.peers.limits import FORMER_PEERS_WAIT_S, QUERY_TIMEOUT_S
 from kvstore.store.peers.wire import FrameReader, cluster_frame, read_cluster, unpack
 from kvstore.store.statemachine import Member
@@ -340,12 +345,14 @@ class SimTransport:
             self.network.world.notify("received", self.process, message)
         self.local.on_messages(messages)
 
-    async def send_snapshot(self, peer_id: int, message: InstallSnapshot, path: Path) -> bool:
+    async def send_snapshot(
+        self, peer_id: int, message: InstallSnapshot, content: SnapshotContent
+    ) -> bool:
         """Sends a snapshot message and its file. Returns True if the peer received all of it."""
         link = self.reach(peer_id)
         if link is None:
             raise ConnectionError(f"member {peer_id:x} is not known")
-        return await self.network.transfers.send(self, link, message, path)
+        return await self.network.transfers.send(self, link, message, content)
 
     async def call(self, peer_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:
         """Calls a peer. Raises OSError or TimeoutError if there is no response."""

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from kvstore.store.node.transport import SnapshotContent
 from kvstore.store.peers.address import SnapshotRejectedError
 from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.dialer import OutboundConnection
@@ -20,7 +20,6 @@ from kvstore.store.peers.limits import (
     DIAL_TIMEOUT_S,
     FRAME_BYTES_MAX,
     HANDSHAKE_BYTES_MAX,
-    SNAPSHOT_BYTES_PER_S,
 )
 from kvstore.store.peers.snapshot_transfer import (
     SnapshotReception,
@@ -168,8 +167,10 @@ class _Receiver:
             local.cluster_id,
             local.member_id,
             local.snapshot_dir,
+            local.received_store,
             process.session,
             SimWorker(process, "peer-snapshots"),
+            SimWorker(process, "peer-extraction"),
             local.on_snapshot,
             local.prepare_snapshot,
         )
@@ -300,7 +301,11 @@ class Transfers:
                 self._network.world.after(self._network.delay_ns(), end.other.lost)
 
     async def send(
-        self, transport: SimTransport, link: Link, message: InstallSnapshot, path: Path
+        self,
+        transport: SimTransport,
+        link: Link,
+        message: InstallSnapshot,
+        content: SnapshotContent,
     ) -> bool:
         """Sends a snapshot file. Returns True if the peer received all of it."""
         receiver = self.receivers.get(transport.process.name)
@@ -309,9 +314,7 @@ class Transfers:
         dialer: Any = _Dialer(self._network, transport, link.target_name)
         url = link.urls[0]
         try:
-            await send_snapshot(
-                dialer, url, message, path, sink=receiver.depot, rate=SNAPSHOT_BYTES_PER_S
-            )
+            await send_snapshot(dialer, url, message, content)
         except SnapshotRejectedError:
             return False
         return True

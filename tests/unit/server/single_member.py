@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 from kvstore.base.metrics import Metrics
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.node import Node
-from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, LocalMember
+from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, LocalMember, SnapshotContent
 from kvstore.store.statemachine import Member
 from raft.messages import InstallSnapshot, Message
 
@@ -18,7 +17,9 @@ class NoPeers:
     async def stop(self) -> None: ...
     def update(self, members: Sequence[Member]) -> None: ...
     def send(self, peer_id: int, messages: Sequence[Message]) -> None: ...
-    async def send_snapshot(self, peer_id: int, message: InstallSnapshot, path: Path) -> bool:
+    async def send_snapshot(
+        self, peer_id: int, message: InstallSnapshot, content: SnapshotContent
+    ) -> bool:
         return False
 
     async def call(self, peer_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:

@@ -1,28 +1,21 @@
-"""Streams backups of the whole state to clients.
-
-Each backup reads directly from the store, in its own thread. If a client is so slow that the store
-grows meanwhile, the rest of its backup is spooled to a file. All backups are spooled when the store
-is about to be replaced.
-"""
+"""Streams backups of the whole state to clients (see `store_streams`)."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import partial
 from typing import Final, Protocol
 
-from kvstore.base.tasks import TaskSet, cancel_and_wait, shielded
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import STOPPED, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.data.interfaces import RaftMember, StorageContext
-from kvstore.store.node.limits import (
-    BACKUP_GROWTH_CHECK_S,
-    MAX_BACKUP_GROWTH_BYTES,
-    MAX_BACKUPS,
-)
-from kvstore.store.node.threads import Worker
+from kvstore.store.node.data.store_streams import StoreStreams
+from kvstore.store.node.data.stream_pacing import StreamPacer
+from kvstore.store.node.limits import MAX_BACKUPS
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.snapshot_stream import SnapshotStream
 
@@ -166,6 +159,8 @@ class _StoreReplacer(Protocol):
 class _Runtime(StorageContext, BackupSource, Protocol):
     """The part of `MemberRuntime` that backups use."""
 
+    streams: StoreStreams
+
     @property
     def swaps(self) -> _StoreReplacer: ...
 
@@ -173,11 +168,8 @@ class _Runtime(StorageContext, BackupSource, Protocol):
 class Backups:
     """The backups in progress on one member."""
 
-    def __init__(self, runtime: _Runtime, make_worker: Callable[[], Worker]) -> None:
+    def __init__(self, runtime: _Runtime) -> None:
         self._runtime = runtime
-        self._make_worker = make_worker
-        self._streams: dict[SnapshotStream, Worker] = {}
-        self._opening = TaskSet()
         self._in_progress = 0
         self.time_marks: _MarkRecorder | None = None
         """The source of the time marks that backups include, if this member records them."""
@@ -191,8 +183,6 @@ class Backups:
         """
         if self._in_progress >= MAX_BACKUPS:
             raise TOO_MANY_REQUESTS
-        worker = self._make_worker()
-        opening: asyncio.Task[SnapshotStream] | None = None
         self._in_progress += 1
         try:
             marks = self.time_marks
@@ -203,87 +193,37 @@ class Backups:
                 if warn is not None:
                     warn(warning)
             await self._runtime.swaps.wait_idle()
-            # No await from here until the task is registered: the next swap must wait for it.
+            # No await from here until the stream is registered: the next swap must wait for it.
             self._runtime.core.applier.flush()
             if marks is not None and not reason:
                 marks.record(requested_ms)
-            opening = self._opening.spawn(
-                self._open(worker, b"" if marks is None else marks.packed())
+            start = partial(
+                self._runtime.opened.files.stream_backup, b"" if marks is None else marks.packed()
             )
-            stream = await shielded(opening)
-            watching = asyncio.create_task(self._watch(stream))
-            packed = _pack_stream(stream, chunk, pack)
-            # Read the next chunk while the current one is being sent.
-            ahead = asyncio.create_task(worker.run(lambda: next(packed, None)))
-            try:
-                while (messages := await ahead) is not None:
-                    ahead = asyncio.create_task(worker.run(lambda: next(packed, None)))
-                    for message in messages:
-                        yield message
-                    await asyncio.sleep(0)
-            finally:
-                await cancel_and_wait(watching, ahead)
+            async with self._runtime.streams.open(start) as (stream, worker):
+                pacer = StreamPacer(self._runtime.core)
+                read = partial(next, _pack_stream(stream, chunk, pack), None)
+                # Read the next block while the current one is being sent.
+                ahead = asyncio.create_task(worker.run(read))
+                try:
+                    while (packed := await ahead) is not None:
+                        ahead = asyncio.create_task(worker.run(read))
+                        size_bytes, messages = packed
+                        for message in messages:
+                            yield message
+                        await pacer.pace(size_bytes)
+                finally:
+                    await cancel_and_wait(ahead)
         except StorageError as error:
             raise EtcdError(Code.UNAVAILABLE, f"etcdserver: {error}") from error
         finally:
-            await shielded(self._close(opening, worker))
-
-    async def _open(self, worker: Worker, time_marks: bytes) -> SnapshotStream:
-        stream = await worker.run(lambda: self._runtime.opened.files.stream_backup(time_marks))
-        self._streams[stream] = worker
-        return stream
-
-    async def _close(self, opening: asyncio.Task[SnapshotStream] | None, worker: Worker) -> None:
-        """Releases a backup's process and thread, even if the client disconnected during
-        opening."""
-        try:
-            if opening is not None:
-                await asyncio.wait([opening])
-                if opening.exception() is None:
-                    stream = opening.result()
-                    del self._streams[stream]
-                    stream.stop()
-                    await worker.run(stream.close)
-                    self._runtime.copies.submit(stream.free_space, lambda _value, _error: None)
-        finally:
             self._in_progress -= 1
-            await worker.close()
-
-    async def wait_opened(self) -> None:
-        """Waits until no backup is opening the store file.
-
-        A process that opens it during a swap would pair the old file with the new lock file, and
-        corrupt the member's view of the new store. Once open, it can safely keep reading the old
-        file.
-        """
-        if self._opening:
-            await asyncio.wait(self._opening)
-
-    async def detach_from_store(self) -> None:
-        """Spools all backups to files, so that none of them reads from the store."""
-        await self.wait_opened()
-        await asyncio.gather(*map(self._spool, self._streams))
-
-    async def _watch(self, stream: SnapshotStream) -> None:
-        sizes = self._runtime.opened.files.store_sizes
-        max_bytes = sizes().total_bytes + MAX_BACKUP_GROWTH_BYTES
-        while sizes().total_bytes <= max_bytes:  # noqa: ASYNC110  # growth raises no event
-            await asyncio.sleep(BACKUP_GROWTH_CHECK_S)
-        await self._spool(stream)
-
-    async def _spool(self, stream: SnapshotStream) -> None:
-        files = self._runtime.opened.files
-        worker = self._streams.get(stream)
-        if worker is None:
-            return  # The backup finished before this task ran.
-        try:
-            await worker.run(lambda: files.spool(stream))
-        except StorageError as error:
-            _LOG.warning("cannot spool the rest of a backup to a file: %s", error)
 
 
-def _pack_stream[T](stream: SnapshotStream, chunk: int, pack: Pack[T]) -> Iterator[Sequence[T]]:
-    """Yields the messages that `pack` builds from a stream."""
+def _pack_stream[T](
+    stream: SnapshotStream, chunk: int, pack: Pack[T]
+) -> Iterator[tuple[int, Sequence[T]]]:
+    """Yields the size of each block of a stream, and the messages that `pack` builds from it."""
     remaining = stream.size_bytes
     data = b""
     while remaining:
@@ -291,5 +231,5 @@ def _pack_stream[T](stream: SnapshotStream, chunk: int, pack: Pack[T]) -> Iterat
         aligned = len(data) if len(data) == remaining else len(data) // chunk * chunk
         if aligned:
             remaining -= aligned
-            yield pack(memoryview(data)[:aligned], remaining)
+            yield aligned, pack(memoryview(data)[:aligned], remaining)
             data = data[aligned:]

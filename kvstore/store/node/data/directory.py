@@ -20,13 +20,12 @@ from typing import NamedTuple
 from kvstore.store.backup.export_process import ExportedStore
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.repair_history import SNAPSHOT, STORE, RepairHistory
+from kvstore.store.node.data.snapshot_process import describe, start_snapshot
 from kvstore.store.node.errors import ForeignDataDirError
 from kvstore.store.node.host import Host, Lock
 from kvstore.store.node.leases.deadlines import minimum_ttl_s
 from kvstore.store.node.limits import APPLY_BATCH_ENTRIES, DAMAGED_BYTES_MAX, ENOUGH_FREE_DISK_BYTES
 from kvstore.store.statemachine import StateMachine, StateMachineConfig
-from kvstore.store.statemachine.membership import conf_state
-from kvstore.store.statemachine.meta import load_state
 from kvstore.store.statemachine.quota import WHEN_FULL_PERCENT
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.device_check import require_working_device
@@ -41,8 +40,8 @@ from kvstore.store.storage.errors import (
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.layout import Layout, StoreMark
 from kvstore.store.storage.lmdb.engine import check_engine
-from kvstore.store.storage.snapshot_stream import SnapshotStream
-from kvstore.store.storage.store import ReadTxn, Store
+from kvstore.store.storage.snapshot_stream import LiveSnapshot, SnapshotStream
+from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal.log import RecoveredLog, Wal, WalIdentity, log_exists
 from kvstore.store.storage.wal.scan import Scan, scan_log
 from kvstore.store.storage.wal.witness import WITNESS_NAME
@@ -86,6 +85,9 @@ class MemberFiles:
         self.snapshot_dir = layout.snap
         """The directory of local and received snapshot files."""
         self._next_store = layout.store.with_name("next.mdb")
+        self.received_store = layout.store.with_name("next.received")
+        """The store that is extracted from a snapshot while it arrives."""
+        self._is_next_store_synced = True
         self._aside = layout.store.with_name(f"{layout.store.name}.aside")
         self._lock = lock
         self._store: Store | None = None
@@ -155,6 +157,7 @@ class MemberFiles:
         snapshot.remove_unfinished(self.disk, self.snapshot_dir)
         shutil.rmtree(self._layout.member / _SCRATCH, ignore_errors=True)
         self.drop_next_store()
+        self.disk.unlink(self.received_store)
         self.disk.unlink(self._lock_of(self._next_store))
         self.disk.unlink(self._next_store.with_suffix(".tmp"))  # see `repacking`
 
@@ -437,6 +440,16 @@ class MemberFiles:
         SnapshotCorruptError or another StorageError, and then leaves no file."""
         path = self.snapshot_dir / snapshot.snapshot_name(index, term)
         snapshot.extract_to(self.disk, path, self._next_store)
+        self._is_next_store_synced = True
+        self._verify_next_store(path, stop)
+
+    def adopt_received_store(self, path: Path, stop: Callable[[], bool]) -> None:
+        """Like `extract_store`, for the store that was extracted while this snapshot arrived."""
+        self.disk.rename(self.received_store, self._next_store)
+        self._is_next_store_synced = False
+        self._verify_next_store(path, stop)
+
+    def _verify_next_store(self, path: Path, stop: Callable[[], bool] | None) -> None:
         try:
             self._host.verify_content(self._next_store, stop)
         except StoreCorruptError as error:
@@ -453,6 +466,7 @@ class MemberFiles:
     def drop_next_store(self) -> None:
         """Removes the file that was prepared for `take_next_store`."""
         self.disk.unlink(self._next_store)
+        self._is_next_store_synced = True
 
     def copy_store(self, stop: Callable[[], bool] = lambda: False, repack: bool = False) -> None:
         """Makes a compact copy of the store for `take_next_store`, as of the last commit."""
@@ -480,6 +494,11 @@ class MemberFiles:
         self.close_store()
         disk_point("swap.before_rename", self._layout.store)
         self.disk.unlink(self._lock_of(self._layout.store))
+        if not self._is_next_store_synced:
+            # Its snapshot is durable, so it need not be. ext4 would write it back during a rename
+            # that replaces a file.
+            self._mark().set_in_use()
+            self.disk.unlink(self._layout.store)
         self.disk.rename(self._next_store, self._layout.store)
         disk_point("swap.after_rename", self._layout.store)
         self.disk.sync_dir(self._layout.db)
@@ -574,16 +593,6 @@ class MemberFiles:
         I/O throttling, for a snapshot that a peer or client is waiting for.
         """
 
-        def describe(txn: ReadTxn) -> snapshot.SnapshotHeader:
-            state = load_state(txn)
-            return snapshot.SnapshotHeader(
-                index=state.applied_index,
-                term=state.applied_term,
-                conf=conf_state(state.members.values()),
-                cluster_id=cluster_id,
-                engine=self.store.engine,
-            )
-
         def check(path: Path) -> None:
             try:
                 self._host.verify_content(path, stop)
@@ -594,7 +603,7 @@ class MemberFiles:
             self.disk if awaited else self.disk.throttled,
             self.snapshot_dir,
             self.store,
-            describe,
+            lambda txn: describe(txn, cluster_id, self.store.engine),
             stop=stop or (lambda: False),
             check=check,
         )
@@ -606,12 +615,18 @@ class MemberFiles:
             ExportedStore(self._layout.store, self._clear_stale_readers, time_marks)
         )
 
+    def stream_snapshot(self, cluster_id: int) -> LiveSnapshot:
+        """Opens a stream of a snapshot of the last commit."""
+        return LiveSnapshot(
+            start_snapshot(self._layout.store, cluster_id, self._clear_stale_readers)
+        )
+
     def _clear_stale_readers(self) -> None:
         if (store := self._store) is not None:
             store.clear_stale_readers()
 
     def spool(self, stream: SnapshotStream) -> None:
-        """Spools the rest of a slow client's backup to a file, which releases the store."""
+        """Spools the rest of a slow receiver's stream to a file, which releases the store."""
         stream.spill(self.disk.throttled, self.scratch_dir() / f"backup-{id(stream):x}")
 
     def require_snapshot_space(self, segments: int = 1) -> None:

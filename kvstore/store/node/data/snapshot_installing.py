@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
 from kvstore.base import faults
-from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.directory import SnapshotFile
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.store_replacement import StoreSwaps
+from kvstore.store.node.data.store_streams import StoreStreams
 from raft.messages import InstallSnapshot
 from raft.node import Persist
 from raft.types import SnapshotMeta
@@ -20,11 +21,15 @@ from raft.types import SnapshotMeta
 _LOG = logging.getLogger(__name__)
 
 
+type _Prepare = Callable[[Callable[[], bool]], None]
+"""Writes and verifies the next store in the copy thread, until its argument returns True."""
+
+
 class _Runtime(StorageContext, Protocol):
     """The part of `MemberRuntime` that installing snapshots uses."""
 
     snapshots: Snapshots
-    backups: Backups
+    streams: StoreStreams
     swaps: StoreSwaps
 
 
@@ -69,12 +74,14 @@ class SnapshotInstaller:
 
         Raises StorageError if it cannot be installed, in which case the sender retries later.
         """
+        files, copies = self._files, self._runtime.copies
         if meta.index <= self._runtime.core.raft.commit_index:
+            await copies.run(lambda: files.discard(files.received_store))
             return
         try:
-            await self.prepare_store(meta)
+            await self.prepare_store(meta, partial(files.adopt_received_store, path))
         except BaseException:
-            self._runtime.copies.submit(lambda: self._discard(path), lambda _value, _error: None)
+            copies.submit(lambda: self._discard(path), lambda _value, _error: None)
             raise
 
     def received(self, message: InstallSnapshot, path: Path) -> None:
@@ -104,25 +111,23 @@ class SnapshotInstaller:
         if all(path != file.path for file in self._snapshots.retained):
             self._files.discard(path)
 
-    async def prepare_store(self, meta: SnapshotMeta) -> None:
-        """Extracts the store from a received snapshot before the snapshot is passed to Raft.
+    async def prepare_store(self, meta: SnapshotMeta, prepare: _Prepare) -> None:
+        """Prepares the store of a received snapshot before the snapshot is passed to Raft.
 
-        Extraction can take minutes. Raft persists nothing while it installs a snapshot, so doing it
-        then would keep this member from voting. Raises StorageError, leaving the state unchanged.
+        Verifying it can take minutes. Raft persists nothing while it installs a snapshot, so doing
+        it then would keep this member from voting. Raises StorageError, leaving the state
+        unchanged.
         """
         async with self._swaps.lock:
             if not self._swaps.closed:
-                await self._extract(meta)
+                await self._prepare_store(meta, prepare)
 
-    async def _extract(self, meta: SnapshotMeta) -> None:
+    async def _prepare_store(self, meta: SnapshotMeta, prepare: _Prepare) -> None:
         runtime = self._runtime
         self._swaps.prepared = None
         runtime.snapshots.hold_copies()
         try:
-            files = runtime.opened.files
-            await runtime.copies.run(
-                lambda: files.extract_store(meta.index, meta.term, lambda: self._swaps.closed)
-            )
+            await runtime.copies.run(lambda: prepare(lambda: self._swaps.closed))
         finally:
             runtime.snapshots.allow_copies()
         self._swaps.prepared = meta
@@ -150,13 +155,14 @@ class SnapshotInstaller:
         async with self._swaps.lock:
             if self._swaps.closed:
                 return  # The snapshot file stays, and the leader will resend what is missing.
-            await runtime.backups.wait_opened()
+            await runtime.streams.wait_opened()
             core.pause()
             await self._swaps.quiesce()
             hard_state = core.hard_state_after_snapshot(persist)
             faults.point("install.before")
             if self._swaps.prepared != meta:
-                await self._extract(meta)
+                extract = partial(self._files.extract_store, meta.index, meta.term)
+                await self._prepare_store(meta, extract)
             self._swaps.prepared = None
             runtime.snapshots.hold_copies()
             try:

@@ -1,18 +1,32 @@
-"""Sends snapshots to followers that have fallen behind the WAL."""
+"""Sends snapshots to followers that have fallen behind the WAL.
+
+A large store is streamed as it is, so the leader writes nothing, and copying, verifying and sending
+overlap. A snapshot file is sent if the store is small, or if the previous stream failed on this
+side: its spool may have lacked space, and a corrupt store is repaired when a snapshot finds it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
-from kvstore.base.tasks import cancel_and_wait
+from kvstore.base.tasks import cancel_and_wait, shielded
+from kvstore.errors import EtcdError
 from kvstore.store.node.data.directory import SnapshotFile
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.data.snapshots import Snapshots
-from kvstore.store.node.limits import SNAPSHOT_SEND_RETRY_S
+from kvstore.store.node.data.store_replacement import StoreSwaps
+from kvstore.store.node.data.store_streams import StoreStreams
+from kvstore.store.node.data.stream_pacing import StreamPacer
+from kvstore.store.node.limits import LIVE_SNAPSHOT_MIN_BYTES, SNAPSHOT_SEND_RETRY_S
+from kvstore.store.node.member import MemberCore
+from kvstore.store.node.threads import Worker
 from kvstore.store.node.transport import PeerTransport
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
+from kvstore.store.storage.snapshot_stream import FileImage, SnapshotStream
 from raft.errors import RaftError
 from raft.types import SnapshotMeta
 
@@ -24,15 +38,37 @@ class _Runtime(StorageContext, Protocol):
 
     peers: PeerTransport
     snapshots: Snapshots
+    streams: StoreStreams
+    swaps: StoreSwaps
+
+
+class _Content:
+    """A paced reader of a stream. Implements `SnapshotContent`."""
+
+    def __init__(
+        self, stream: SnapshotStream | FileImage, worker: Worker, core: MemberCore
+    ) -> None:
+        self.size_bytes = stream.size_bytes
+        self._stream = stream
+        self._worker = worker
+        self._pacer = StreamPacer(core)
+
+    async def read(self) -> bytes:
+        block = await self._worker.run(self._stream.read)
+        await self._pacer.pace(len(block))
+        return block
 
 
 class SnapshotSender:
     """Runs at most one transfer per follower."""
 
-    def __init__(self, runtime: _Runtime) -> None:
+    def __init__(self, runtime: _Runtime, make_worker: Callable[[], Worker]) -> None:
+        self._make_worker = make_worker
         self._runtime = runtime
         self._files = runtime.opened.files
         self._sends: dict[int, asyncio.Task[None]] = {}
+        self._failed_streams: set[int] = set()
+        """The followers that are sent a file on the next attempt."""
 
     async def stop(self) -> None:
         """Cancels the transfers in progress."""
@@ -49,17 +85,15 @@ class SnapshotSender:
         runtime = self._runtime
         sent: int | None = None
         try:
-            before = runtime.snapshots.latest
-            file = await runtime.snapshots.usable()
-            runtime.snapshots.sent[peer_id] = file.index
-            meta = await self._checked(file, just_made=file != before)
-            message = runtime.core.raft.snapshot_message(peer_id, meta)
-            _LOG.info("sending snapshot at index %d to %x", file.index, peer_id)
-            if await runtime.peers.send_snapshot(peer_id, message, file.path):
-                sent = file.index
+            is_large = self._files.store_sizes().in_use_bytes >= LIVE_SNAPSHOT_MIN_BYTES
+            if is_large and peer_id not in self._failed_streams:
+                sent = await self._send_live(peer_id)
+            else:
+                self._failed_streams.discard(peer_id)
+                sent = await self._send_file(peer_id)
         except StoreCorruptError as error:
             runtime.loop.fail(error)
-        except (StorageError, RaftError, OSError, EOFError, TimeoutError) as error:
+        except (StorageError, EtcdError, RaftError, OSError, EOFError, TimeoutError) as error:
             _LOG.warning("could not send a snapshot to %x: %s", peer_id, error)
         except Exception:
             # Raft waits for the outcome, so it must be reported after any error.
@@ -72,6 +106,43 @@ class SnapshotSender:
         del self._sends[peer_id]
         runtime.core.raft.report_snapshot(peer_id, sent)
         runtime.loop.wake()
+
+    async def _send_live(self, peer_id: int) -> int | None:
+        runtime = self._runtime
+        await runtime.swaps.wait_idle()
+        runtime.core.applier.flush()
+        runtime.snapshots.sent[peer_id] = runtime.core.raft.applied_index
+        start = partial(self._files.stream_snapshot, runtime.cluster_id)
+        try:
+            async with runtime.streams.open(start) as (stream, worker):
+                header = stream.header
+                meta = SnapshotMeta(header.index, header.term, header.conf)
+                return await self._transfer(peer_id, meta, _Content(stream, worker, runtime.core))
+        except StorageError:
+            self._failed_streams.add(peer_id)
+            raise
+
+    async def _send_file(self, peer_id: int) -> int | None:
+        runtime = self._runtime
+        before = runtime.snapshots.latest
+        file = await runtime.snapshots.usable()
+        runtime.snapshots.sent[peer_id] = file.index
+        meta = await self._checked(file, just_made=file != before)
+        worker = self._make_worker()
+        image = FileImage(self._files.disk, file.path)
+        try:
+            await worker.run(image.open)
+            return await self._transfer(peer_id, meta, _Content(image, worker, runtime.core))
+        finally:
+            worker.submit(image.close, lambda _value, _error: None)
+            await shielded(worker.close())
+
+    async def _transfer(self, peer_id: int, meta: SnapshotMeta, content: _Content) -> int | None:
+        """Returns the snapshot's index if the follower has accepted it."""
+        runtime = self._runtime
+        message = runtime.core.raft.snapshot_message(peer_id, meta)
+        _LOG.info("sending snapshot at index %d to %x", meta.index, peer_id)
+        return meta.index if await runtime.peers.send_snapshot(peer_id, message, content) else None
 
     async def _checked(self, file: SnapshotFile, *, just_made: bool) -> SnapshotMeta:
         if not just_made and not await self._runtime.snapshots.verify(file):

@@ -13,10 +13,10 @@ from typing import Protocol
 
 from kvstore.base.tasks import shielded
 from kvstore.errors import STOPPED, TIMEOUT, Code, EtcdError
-from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.sparse_pages import measure_sparse_bytes
+from kvstore.store.node.data.store_streams import StoreStreams
 from kvstore.store.node.limits import DEFRAG_REPLAY_BYTES, DEFRAG_REPLAY_ENTRIES
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import StorageError
@@ -33,7 +33,7 @@ class _Runtime(StorageContext, Protocol):
     """The part of `MemberRuntime` that store replacement uses."""
 
     snapshots: Snapshots
-    backups: Backups
+    streams: StoreStreams
 
 
 class StoreSwaps:
@@ -119,7 +119,7 @@ class StoreSwaps:
             if len(entries) > DEFRAG_REPLAY_ENTRIES or applier.recorded_bytes > DEFRAG_REPLAY_BYTES:
                 runtime.core.pause()
         copy.result()
-        await runtime.backups.detach_from_store()
+        await runtime.streams.detach_from_store()
         runtime.core.pause()
         await self.quiesce()
         if entries:

@@ -34,6 +34,7 @@ import google_crc32c
 from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.limits import KEY_BYTES_MAX
 from kvstore.store.storage.lmdb.checksummed import CRC_BYTES, RESIDUE, crc_reset_bytes, table_seed
+from kvstore.store.storage.lmdb.leaf_nodes import BIG_VALUE, NODE, LeafNodes
 from kvstore.store.storage.lmdb.long_keys import ID_BYTES, NODES
 
 Read = Callable[[int, int], bytes]
@@ -51,12 +52,11 @@ _HEADER_BYTES: Final = {1: 16, 3: 24}
 _META: Final = struct.Struct("=II16x48s48sQQ")
 _DATABASE: Final = struct.Struct("=IHHQQQQQ")
 _BOUNDS: Final = struct.Struct("=HHH")
-_NODE: Final = struct.Struct("=IHH")
 _NUMBER: Final = struct.Struct("=Q")
 _BRANCH, _LEAF, _OVERFLOW, _META_PAGE = 1, 2, 4, 8
 _PAGE_KINDS: Final = 0x6F
 """The flags that determine how LMDB reads a page."""
-_BIG_VALUE, _TABLE = 1, 2
+_TABLE: Final = 2
 _KEY_FLAGS, _INTEGER_KEYS, _ENCRYPTED = 0x7E, 8, 0x2000
 _DEPTH_MAX: Final = 32
 _NO_PAGE: Final = 2**64 - 1
@@ -102,15 +102,18 @@ class PageVerifier:
         databases: Collection[str],
         *,
         max_problems: int = 1,
+        without: Collection[str] = (),
         unchanged: bytes = b"",
         leaves: Sequence[Leaf | None] = (),
     ) -> None:
-        """A store has exactly the `databases`, if any are given, or none at all.
+        """A store has exactly the `databases`, if any are given, or none at all. Those in
+        `without` are not read, so it also remains unknown whether every page is accounted for.
 
         `unchanged` has a 1 for each page that is the same as when the store was known to be
         intact. `leaves` has the summaries of such pages (`leaf_summarizer`). Their records are only
         counted. Their keys are compared with the parent's bounds only if the parent has changed."""
         self._databases = set(databases)
+        self._without = without
         self._read = read
         self._unchanged, self._leaves = unchanged, leaves
         self._skipped_overflow_pages = 0
@@ -142,8 +145,11 @@ class PageVerifier:
         if self._tables and self._databases and (differing := self._databases ^ {*self._tables}):
             self._report("its table names", f"missing or unknown: {sorted(differing)}")
         for name, table in self._tables.items():
-            self._database(name, table)
-            self.records[name] = self._found[0]
+            if name not in self._without:
+                self._database(name, table)
+                self.records[name] = self._found[0]
+        if self._without:
+            return self.problems
         self._database(_FREE_LIST, free_list)
         known = self._seen
         if self._unchanged and known.count(0) == self._skipped_overflow_pages:
@@ -205,8 +211,10 @@ class PageVerifier:
     def _claim(self, number: int, count: int = 1) -> None:
         """Accounts for pages, which must not have been referenced before."""
         pages = self._seen[number : number + count]
-        _require(len(pages) == count > 0, f"page {number} is beyond the end of the store")
-        _require(1 not in pages, f"page {number} is referenced twice")
+        if not len(pages) == count > 0:
+            raise _CorruptPageError(f"page {number} is beyond the end of the store")
+        if 1 in pages:
+            raise _CorruptPageError(f"page {number} is referenced twice")
         self._seen[number : number + count] = b"\1" * count
 
     def _database(self, name: str, record: _Database) -> None:
@@ -281,7 +289,7 @@ class PageVerifier:
         low: bytes,
         high: bytes | None,
     ) -> None:
-        unpack, body = _NODE.unpack_from, page[_NODE.size :]
+        unpack, body = NODE.unpack_from, page[NODE.size :]
         numbers, upper_bits, key_sizes = zip(*[unpack(page, at) for at in offsets], strict=True)
         _require_filled(page, offsets, sum(size + (size & 1) for size in key_sizes))
         keys = [body[at : at + size] for at, size in zip(offsets, key_sizes, strict=True)]
@@ -305,48 +313,37 @@ class PageVerifier:
         self._found.update({0: sum(sizes), _LEAF: len(sizes)})
 
     def _leaf(self, page: bytes, offsets: list[int], low: bytes, high: bytes | None) -> None:
-        unpack, body = _NODE.unpack_from, page[_NODE.size :]
-        # LMDB 1.0 aligns values, and has longer references to overflow pages.
-        padding, reference_bytes = (1, 24) if self._header_bytes == _HEADER_BYTES[3] else (0, 8)
-        keys, records, used_bytes, flags = [], [], 0, 0
-        # A leaf often has few records, so one loop is much faster than a list for each field.
-        for at in offsets:
-            size, flag, key_size = unpack(page, at)
-            key, start = body[at : at + key_size], at + key_size + (key_size & padding)
-            end = start + (reference_bytes if flag == _BIG_VALUE else size)
-            used_bytes += (end - at + 1) & ~1  # rounded up to an even size
-            flags |= flag
-            keys.append(key)
-            records.append(key + body[start:end])
-            if key_size == self._pointer_bytes:
-                self._pointers[self._name.removesuffix(_TAIL)] += 1
+        nodes = LeafNodes(page, offsets, is_aligned=self._header_bytes == _HEADER_BYTES[3])
+        keys, records = nodes.keys, nodes.records
+        if nodes.longest_key >= self._pointer_bytes:
+            pointers = list(map(len, keys)).count(self._pointer_bytes)
+            self._pointers[self._name.removesuffix(_TAIL)] += pointers
         self._found[0] += len(offsets)
-        _require_filled(page, offsets, used_bytes)
+        _require_filled(page, offsets, nodes.used_bytes)
         _require_order(self._sortable(keys), low, high)
         if keys[0] == NODES and self._name.endswith(_TAIL):
             self._nodes[self._name] = int.from_bytes(records[0][len(NODES) : -CRC_BYTES])
-        is_plain = not (flags or self._name in (_MAIN, _FREE_LIST))
+        is_plain = not (nodes.flags or self._name in (_MAIN, _FREE_LIST))
         if is_plain and _extend(self._seed, self._crc_reset.join(records)) == RESIDUE:
             return
         for key, record, at in zip(keys, records, offsets, strict=True):
-            size, flag, _ = unpack(page, at)
+            size, flag, _ = NODE.unpack_from(page, at)
             value = record[len(key) :]
             try:
-                _require(flag in ((_TABLE,) if self._name == _MAIN else (0, _BIG_VALUE)), "flags")
-                self._record(key, self._overflow(value, size) if flag == _BIG_VALUE else value)
+                _require(flag in ((_TABLE,) if self._name == _MAIN else (0, BIG_VALUE)), "flags")
+                self._record(key, self._overflow(value, size) if flag == BIG_VALUE else value)
             except (_CorruptPageError, DiskError) as error:
                 self._report(f"table {self._name}, key {key[:64].hex()} (hex)", error)
 
     def _overflow(self, reference: bytes, size: int) -> bytes:
         """Returns a value that has its own pages."""
         header, (number,) = self._header_bytes, _NUMBER.unpack_from(reference)
-        self._claim(number)
+        _require(number < len(self._seen), "an overflow page is beyond the end of the store")
         page = self._read_page(number, _OVERFLOW)
         (count,) = struct.unpack_from("=I", page, header - 4)
         repeated = reference[16:] in (b"", _NUMBER.pack(count))
         _require(repeated and header + size <= count * len(page), "invalid number of pages")
-        if count > 1:
-            self._claim(number + 1, count - 1)
+        self._claim(number, count)
         self._found[_OVERFLOW] += count
         return self._read(number * len(page) + header, size)
 
@@ -361,7 +358,8 @@ class PageVerifier:
             for number in pages:
                 self._claim(number)
         else:
-            _require(_extend(self._seed, key + value) == RESIDUE, "record checksum mismatch")
+            crc = _extend(_extend(self._seed, key), value)
+            _require(crc == RESIDUE, "record checksum mismatch")
 
     def _sortable(self, keys: list[bytes]) -> list[bytes]:
         if self._name != _FREE_LIST:
@@ -379,7 +377,7 @@ def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, KeysRead], Leaf 
     is_old = first_page[16:24] == struct.pack("=II", _MAGIC, 1)
     header = _HEADER_BYTES[1 if is_old else 3]
     base = 0 if is_old else header
-    key_start = base + _NODE.size
+    key_start = base + NODE.size
     last_max = mmap.PAGESIZE - key_start
     unpack = struct.Struct(f"=Q{header - 14}xHHH").unpack_from
 
@@ -408,7 +406,7 @@ def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, KeysRead], Leaf 
 def _require_filled(page: bytes, offsets: list[int], used_bytes: int) -> None:
     """Verifies that the nodes fill the rest of the page. `used_bytes` is the size of their keys and
     values, with each node padded to an even size."""
-    total = _NODE.size * len(offsets) + used_bytes
+    total = NODE.size * len(offsets) + used_bytes
     _require(min(offsets) + total == len(page), "a node is missing or has an invalid size")
 
 

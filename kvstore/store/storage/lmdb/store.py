@@ -230,9 +230,7 @@ class LmdbStore:
     def size_in_use_bytes(self) -> int:
         if not self._in_use_bytes and not self._closed:
             with contextlib.closing(self.read()) as txn:
-                tables = sum(map(txn.size_bytes, self._tables))
-            metadata = _META_PAGES * self._page_bytes + stat_bytes(self._env.stat())
-            self._in_use_bytes = metadata + tables
+                self._in_use_bytes = self.image_bytes(txn)
         return self._in_use_bytes
 
     def check_written(self) -> None:
@@ -295,6 +293,18 @@ class LmdbStore:
             with self._copies_changed:
                 self._copies -= 1
                 self._copies_changed.notify_all()
+
+    def image_bytes(self, txn: ReadTxn) -> int:
+        """Returns the size of a compacted image of the state seen by `txn`."""
+        tables = sum(map(txn.size_bytes, self._tables))
+        return _META_PAGES * self._page_bytes + stat_bytes(self._env.stat()) + tables
+
+    def copy_to_descriptor(self, txn: LmdbReadTxn, fd: int) -> None:
+        """Writes that image without holding the GIL. It verifies nothing and cannot be stopped."""
+        try:
+            self._env.copyfd(fd, compact=True, txn=txn.raw)
+        except lmdb.Error as error:
+            self._fail("copying", error)
 
     def clear_stale_readers(self) -> None:
         with self._copies_changed:  # A backup's thread calls this, possibly during `close`.

@@ -19,6 +19,7 @@ import lmdb
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
 from kvstore.store.storage.fault_points import disk_point, store_point
 from kvstore.store.storage.limits import KEY_BYTES_MAX, LARGE_VALUE_BYTES
+from kvstore.store.storage.lmdb import bulk_scan
 from kvstore.store.storage.lmdb.checksummed import (
     CRC_BYTES,
     RESIDUE,
@@ -208,6 +209,14 @@ class LmdbReadTxn:
             if left <= 0:
                 break
         return keys, sizes
+
+    def value_sizes(self, table: str) -> Iterator[int]:
+        return bulk_scan.value_sizes(self.raw, self._tables[table], self._fail)
+
+    def scan_batches(
+        self, table: str, counts: Iterable[int]
+    ) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        return bulk_scan.scan_batches(self.raw, self._tables[table], self._fail, counts)
 
     def count(self, table: str) -> int:
         spec = self._tables[table]

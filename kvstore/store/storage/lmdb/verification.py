@@ -11,7 +11,7 @@ import mmap
 import os
 import sys
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from itertools import count
@@ -73,6 +73,13 @@ def verify_content(
         problem = _in_subprocess(_ALL, path, databases, stop)
     if problem:
         raise StoreCorruptError(path, *problem)
+
+
+def verify_in_full(path: Path, tables: Sequence[TableSpec], without: Collection[str] = ()) -> None:
+    """Like `verify_content`, but parses unchanged pages too, and skips the tables in `without`."""
+    with open_image(path) as read:
+        if problems := PageVerifier(read, database_names(tables), without=without).run():
+            raise StoreCorruptError(path, *problems[0])
 
 
 def verify_for_start(

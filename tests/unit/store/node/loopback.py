@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from pathlib import Path
 
 import msgpack
 
 from kvstore.errors import Code, EtcdError
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, LocalMember
+from kvstore.store.node.transport import (
+    LEADER_QUERY,
+    MEMBERS_QUERY,
+    Cluster,
+    LocalMember,
+    SnapshotContent,
+)
 from kvstore.store.statemachine import Member
+from kvstore.store.storage.snapshot import snapshot_name
 from raft.messages import (
     Append,
     CommitNotice,
@@ -134,13 +139,18 @@ class LoopbackTransport:
         if peer is not None:
             peer.local.on_messages([from_wire(item) for item in msgpack.unpackb(packed)])
 
-    async def send_snapshot(self, peer_id: int, message: InstallSnapshot, path: Path) -> bool:
+    async def send_snapshot(
+        self, peer_id: int, message: InstallSnapshot, content: SnapshotContent
+    ) -> bool:
         peer = self._peer(peer_id)
         if peer is None:
             return False
         self.network.snapshots += 1
-        target = peer.local.snapshot_dir / path.name
-        shutil.copyfile(path, target)
+        target = peer.local.snapshot_dir / snapshot_name(message.meta.index, message.meta.term)
+        blocks = []
+        while block := await content.read():
+            blocks.append(block)
+        target.write_bytes(b"".join(blocks))
         await asyncio.sleep(0)
         peer.local.on_snapshot(message, target)
         return True

@@ -701,11 +701,11 @@ async def test_slow_backup_client_does_not_block_the_member(tmp_path: Path, caus
         with ExitStack() as changed:
             if cause == "the store grew":
                 changed.enter_context(
-                    patch("kvstore.store.node.data.backups.MAX_BACKUP_GROWTH_BYTES", -1)
+                    patch("kvstore.store.node.data.store_streams.MAX_STREAM_GROWTH_BYTES", -1)
                 )
             backup = snapshot_chunks(node, 4096)
             taken = (await anext(backup))[0]
-            stream = next(iter(runtime_of(node).backups._streams))
+            stream = next(iter(runtime_of(node).streams._streams))
             if cause == "the store is rewritten":
                 await node.maintenance.defragment()
             await until_async(lambda: stream._is_spilled)
@@ -725,12 +725,12 @@ async def test_backup_fails_with_an_error_when_its_store_is_closed(tmp_path: Pat
             await put(node, b"%d" % number, os.urandom(100_000))
         backup = snapshot_chunks(node, 4096)
         await anext(backup)
-        for stream in runtime_of(node).backups._streams:
+        for stream in runtime_of(node).streams._streams:
             stream.stop()
         with pytest.raises(EtcdError, match="was canceled"):
             async for _ in backup:
                 pass
-        assert not runtime_of(node).backups._streams
+        assert not runtime_of(node).streams._streams
 
 
 @pytest.mark.integration

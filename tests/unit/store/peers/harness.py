@@ -128,6 +128,7 @@ class PeerHarness:
             config=config,
             metrics=Metrics(),
             snapshot_dir=self.directory,
+            received_store=self.directory.with_suffix(".mdb"),
             on_messages=lambda messages: self.batches.append(list(messages)),
             on_unreachable=self.unreachable.append,
             on_snapshot=lambda message, path: self.snapshots.append((message, path)),

@@ -27,6 +27,7 @@ from raft.messages import to_wire
 from tests.support.certificates import CertificateAuthority
 from tests.support.event_loops import on_loop
 from tests.support.ports import free_ports
+from tests.support.snapshot_content import FileContent
 from tests.support.time_limits import until_async
 from tests.unit.security.tls_harness import settings_of
 from tests.unit.store.peers.harness import (
@@ -462,7 +463,7 @@ async def test_members_use_tls_for_https_urls(tmp_path: Path) -> None:
         await until_async(lambda: two.messages())
         assert await one.peers.call(2, "echo", b"x", 5.0) == b"xx"
         path = snapshot_file(tmp_path / "out", 1024**2)
-        assert await one.peers.send_snapshot(2, announcement(), path)
+        assert await one.peers.send_snapshot(2, announcement(), FileContent(path))
         with pytest.raises(OSError, match="certificate verify failed"):
             await TcpNetwork(client_tls=ssl.create_default_context()).fetch_cluster(one.url)
 
@@ -481,7 +482,7 @@ async def test_members_use_tls_with_the_current_certificates(tmp_path: Path) -> 
         await until_async(lambda: two.messages())
         assert await one.peers.call(2, "echo", b"x", 5.0) == b"xx"
         path = snapshot_file(tmp_path / "out", 8 * 1024**2)
-        assert await one.peers.send_snapshot(2, announcement(), path)
+        assert await one.peers.send_snapshot(2, announcement(), FileContent(path))
         with pytest.raises(ConnectionError, match="must begin with https://"):
             await TcpNetwork().fetch_cluster(one.url.replace("https", "http"))
     async with PeerGroup(tmp_path, 3) as (plain,):

@@ -12,6 +12,7 @@ from kvstore.store.peers import channel, server, snapshot_transfer
 from kvstore.store.peers.wire import Purpose
 from raft.messages import Append, Heartbeat
 from tests.support.event_loops import on_loop
+from tests.support.snapshot_content import FileContent
 from tests.support.time_limits import until_async
 from tests.unit.store.peers.harness import (
     PeerGroup,
@@ -131,7 +132,7 @@ async def test_a_peer_that_rejects_the_bulk_connection_gets_everything_on_the_ma
         await until_async(lambda: len(two.messages()) == 20)
         assert two.messages() == [heartbeat(1, 2), *sent]
         path = snapshot_file(tmp_path / "out", 3 * 1024**2)
-        assert await one.peers.send_snapshot(2, announcement(), path)
+        assert await one.peers.send_snapshot(2, announcement(), FileContent(path))
 
 
 @pytest.mark.integration
@@ -145,7 +146,7 @@ async def test_snapshot_transfer_does_not_time_out_on_a_slow_link(
     async with PeerGroup(tmp_path, 1, 2, proxy=proxy) as (one, two):
         await slow_down(proxy, one, two)
         path = snapshot_file(tmp_path / "out", 4 * 1024**2)
-        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), FileContent(path)))
         waits = []
         while not sending.done():
             sent_at = asyncio.get_running_loop().time()

@@ -17,6 +17,7 @@ from kvstore.store.statemachine import Member
 from raft.messages import to_wire
 from tests.support.event_loops import on_loop
 from tests.support.sizes import sized
+from tests.support.snapshot_content import FileContent
 from tests.support.time_limits import until_async
 from tests.unit.store.peers.harness import (
     CLUSTER,
@@ -43,7 +44,7 @@ async def test_large_snapshot_arrives_intact_while_messages_flow(
 ) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         path = snapshot_file(tmp_path / "out", size_mib * 1024**2)
-        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), FileContent(path)))
         beats = 0
         while not sending.done():
             one.peers.send(2, [heartbeat(1, 2, beats)])
@@ -56,15 +57,6 @@ async def test_large_snapshot_arrives_intact_while_messages_flow(
         assert received.parent == two.directory
         assert files(two) == [path.name]
         await until_async(lambda: len(two.messages()) == beats)
-
-
-@on_loop
-async def test_snapshot_transfer_is_rate_limited(tmp_path: Path) -> None:
-    async with PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=8 * 1024**2) as (one, _two):
-        path = snapshot_file(tmp_path / "out", 2 * 1024**2)
-        started = asyncio.get_running_loop().time()
-        assert await one.peers.send_snapshot(2, announcement(), path)
-        assert asyncio.get_running_loop().time() - started >= 0.24
 
 
 @pytest.mark.parametrize("damage", ["flipped", "cut", "foreign"])
@@ -81,21 +73,23 @@ async def test_corrupt_or_foreign_snapshot_is_rejected(
         elif damage == "cut":
             del data[-40:]
         path.write_bytes(data)
-        assert await one.peers.send_snapshot(2, announcement(), path) is False
+        assert await one.peers.send_snapshot(2, announcement(), FileContent(path)) is False
         assert (two.snapshots, files(two)) == ([], [])
         assert lines(caplog, "rejected the snapshot from 1")
         assert lines(caplog, "member 2 rejected the snapshot")
         await until_async(lambda: two.peers._reception is None)
         assert await one.peers.send_snapshot(
-            2, announcement(), snapshot_file(tmp_path / "good", 1024**2)
+            2, announcement(), FileContent(snapshot_file(tmp_path / "good", 1024**2))
         )
 
 
 @on_loop
 async def test_interrupted_transfer_leaves_no_file(tmp_path: Path) -> None:
-    async with PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=4 * 1024**2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         path = snapshot_file(tmp_path / "out", 4 * 1024**2)
-        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        sending = asyncio.create_task(
+            one.peers.send_snapshot(2, announcement(), FileContent(path, 4 * 1024**2))
+        )
         await until_async(lambda: files(two))
         assert two.peers._reception is not None
         two.peers._reception._connection.abort("cut")
@@ -106,11 +100,15 @@ async def test_interrupted_transfer_leaves_no_file(tmp_path: Path) -> None:
 
 @on_loop
 async def test_a_sender_that_starts_over_replaces_its_old_transfer(tmp_path: Path) -> None:
-    async with PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=8 * 1024**2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         path = snapshot_file(tmp_path / "out", 2 * 1024**2)
-        first = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        first = asyncio.create_task(
+            one.peers.send_snapshot(2, announcement(), FileContent(path, 8 * 1024**2))
+        )
         await until_async(lambda: files(two))
-        second = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        second = asyncio.create_task(
+            one.peers.send_snapshot(2, announcement(), FileContent(path, 8 * 1024**2))
+        )
         assert await second is True
         assert await first is False
         assert len(two.snapshots) == 1
@@ -119,11 +117,16 @@ async def test_a_sender_that_starts_over_replaces_its_old_transfer(tmp_path: Pat
 
 @on_loop
 async def test_a_new_leader_replaces_the_transfer_of_the_former_one(tmp_path: Path) -> None:
-    async with PeerGroup(tmp_path, 1, 2, 3, snapshot_bytes_per_s=8 * 1024**2) as (one, two, three):
+    async with PeerGroup(tmp_path, 1, 2, 3) as (one, two, three):
         path = snapshot_file(tmp_path / "out", 4 * 1024**2)
-        first = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        first = asyncio.create_task(
+            one.peers.send_snapshot(2, announcement(), FileContent(path, 8 * 1024**2))
+        )
         await until_async(lambda: files(two))
-        assert await three.peers.send_snapshot(2, announcement(3), path) is True
+        assert (
+            await three.peers.send_snapshot(2, announcement(3), FileContent(path, 8 * 1024**2))
+            is True
+        )
         assert await first is False
         ((message, received),) = two.snapshots
         assert message == announcement(3)
@@ -138,7 +141,7 @@ async def test_a_sender_that_lost_power_does_not_delay_the_next_one(tmp_path: Pa
         silent = asyncio.create_task(raw(two, hello(1, 2, purpose=2) + announce))
         await until_async(lambda: files(two))
         path = snapshot_file(tmp_path / "out", 1024**2)
-        assert await three.peers.send_snapshot(2, announcement(3), path) is True
+        assert await three.peers.send_snapshot(2, announcement(3), FileContent(path)) is True
         response, writer = await silent
         writer.close()
         assert b"replaced by a newer transfer from 3" in response
@@ -165,18 +168,18 @@ async def test_a_complete_file_reaches_the_member_which_installs_or_removes_it(
 ) -> None:
     async with PeerGroup(tmp_path, 1, 2, 3) as (one, two, three):
         preparing, path = pause_preparation(two), snapshot_file(tmp_path / "out", 1024**2)
-        first = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        first = asyncio.create_task(one.peers.send_snapshot(2, announcement(), FileContent(path)))
         await preparing.wait()
         if disconnects:
             two.peers._reception._connection.abort("cut")
             await first
         peers, message = {1: one, 3: three}[next_sender].peers, announcement(next_sender)
         with pytest.raises(ConnectionError, match="a snapshot from 1 is being verified"):
-            await asyncio.wait_for(peers.send_snapshot(2, message, path), 5)
+            await asyncio.wait_for(peers.send_snapshot(2, message, FileContent(path)), 5)
         two.gate.set()
         assert await first is not disconnects
         await until_async(lambda: two.peers._reception is None)
-        assert await peers.send_snapshot(2, message, path)
+        assert await peers.send_snapshot(2, message, FileContent(path))
         assert [each for each, _ in two.snapshots] == [announcement(), message]
 
 
@@ -184,7 +187,7 @@ async def test_a_complete_file_reaches_the_member_which_installs_or_removes_it(
 async def test_stop_does_not_wait_for_the_preparation_of_a_complete_file(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         preparing, path = pause_preparation(two), snapshot_file(tmp_path / "out", 1024**2)
-        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), FileContent(path)))
         await preparing.wait()
         await asyncio.wait_for(two.peers.stop(), 5)
         assert (await sending, two.snapshots) == (False, [])
@@ -192,9 +195,11 @@ async def test_stop_does_not_wait_for_the_preparation_of_a_complete_file(tmp_pat
 
 @on_loop
 async def test_a_rejected_sender_does_not_interrupt_a_transfer(tmp_path: Path) -> None:
-    async with PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=8 * 1024**2) as (one, two):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
         path = snapshot_file(tmp_path / "out", 2 * 1024**2)
-        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        sending = asyncio.create_task(
+            one.peers.send_snapshot(2, announcement(), FileContent(path, 8 * 1024**2))
+        )
         await until_async(lambda: files(two))
         response, writer = await raw(two, hello(3, 9, purpose=2))
         writer.close()
@@ -266,10 +271,12 @@ async def test_chunk_checksum_mismatch_is_reported_on_both_sides(
 async def test_stop_cancels_transfers_rpcs_and_connection_attempts(tmp_path: Path) -> None:
     logging.getLogger("kvstore.store.peers").setLevel(logging.DEBUG)
     before = asyncio.all_tasks()
-    group = PeerGroup(tmp_path, 1, 2, snapshot_bytes_per_s=4 * 1024**2)
+    group = PeerGroup(tmp_path, 1, 2)
     async with group as (one, two):
         path = snapshot_file(tmp_path / "out", 4 * 1024**2)
-        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), path))
+        sending = asyncio.create_task(
+            one.peers.send_snapshot(2, announcement(), FileContent(path, 4 * 1024**2))
+        )
         pending_call = asyncio.create_task(one.peers.call(2, "wait", b"", 5.0))
         one.peers.update([two.member(), Member(3, "m3", ("http://127.0.0.1:1",))])
         await until_async(lambda: files(two) and two.requests)

@@ -15,7 +15,6 @@ from kvstore.store.storage.limits import THROTTLED_WRITE_BYTES
 from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.snapshot import (
     SnapshotHeader,
-    SnapshotReceiver,
     SnapshotWriter,
     extract_to,
     image,
@@ -28,6 +27,7 @@ from kvstore.store.storage.snapshot import (
     verify,
     write_snapshot,
 )
+from kvstore.store.storage.snapshot_receiver import SnapshotReceiver
 from kvstore.store.storage.store import EngineInfo, ReadTxn, TableSpec
 from raft.types import ConfState
 from tests.support.memory_store import MemoryStore
@@ -162,24 +162,28 @@ def test_extraction_on_full_disk_leaves_no_file(disk: FakeDisk) -> None:
 def test_received_file_is_identical_to_sent_file(disk: FakeDisk) -> None:
     path = make(disk, 5, b"image" * 100)
     there = Path("/there")
-    with SnapshotReceiver(disk, there, index=5, term=3) as receiver:
+    with SnapshotReceiver(disk, there, there / "store", index=5, term=3) as receiver:
         for chunk in raw_chunks(disk, path, 64):
             receiver.write(chunk)
+        receiver.sync()
         received, found = receiver.finish()
     assert found == header(5)
     assert disk.content(received) == disk.content(path)
+    assert disk.content(there / "store") == b"image" * 100
 
 
 def test_corrupt_or_unexpected_snapshot_is_not_accepted(disk: FakeDisk) -> None:
     raw = bytearray(disk.content(make(disk, 5)))
     there = Path("/there")
-    with SnapshotReceiver(disk, there, index=6, term=3) as receiver:
+    with SnapshotReceiver(disk, there, there / "store", index=6, term=3) as receiver:
         receiver.write(bytes(raw))
+        receiver.sync()
         with pytest.raises(SnapshotCorruptError, match="entry 5 and term 3"):
             receiver.finish()
     raw[-1] ^= 1
-    with SnapshotReceiver(disk, there, index=5, term=3) as receiver:
+    with SnapshotReceiver(disk, there, there / "store", index=5, term=3) as receiver:
         receiver.write(bytes(raw))
+        receiver.sync()
         with pytest.raises(SnapshotCorruptError):
             receiver.finish()
     assert disk.list(there) == []

@@ -147,7 +147,7 @@ async def test_backup_canceled_while_opening_releases_its_process(tmp_path: Path
             saving.cancel()
         await asyncio.wait([saving])
         assert closed.is_set()
-        assert not runtime_of(node).backups._streams
+        assert not runtime_of(node).streams._streams
 
 
 @pytest.mark.integration

@@ -42,12 +42,12 @@ async def leave_one_behind(nodes: Nodes) -> tuple[Node, str]:
 
 @pytest.mark.integration
 @on_loop
-async def test_member_votes_while_extracting_a_snapshot(
+async def test_member_votes_while_preparing_a_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Extracting a large store takes minutes, during which the cluster may need this vote."""
+    """Verifying a large store takes minutes, during which the cluster may need this vote."""
     started, resume = threading.Event(), threading.Event()
-    extract = MemberFiles.extract_store
+    extract = MemberFiles.adopt_received_store
 
     def slowly(files: MemberFiles, *arguments) -> None:
         started.set()
@@ -56,7 +56,7 @@ async def test_member_votes_while_extracting_a_snapshot(
 
     async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
         old, name = await leave_one_behind(nodes)
-        monkeypatch.setattr(MemberFiles, "extract_store", slowly)
+        monkeypatch.setattr(MemberFiles, "adopt_received_store", slowly)
         asyncio.get_running_loop().count_real_time()
         back = await nodes.start(name, nodes.urls("a", "b", "c"))
         try:

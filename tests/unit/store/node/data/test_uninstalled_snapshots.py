@@ -300,7 +300,10 @@ async def test_a_prepared_store_is_removed_after_the_log_has_passed_its_snapshot
         leader = await nodes.leader()
         runtime = runtime_of(next(node for node in nodes.by_name.values() if node is not leader))
         files = runtime.opened.files
-        await runtime.installer.prepare_store(files.snapshot_meta(files.snapshots()[0]))
+        meta = files.snapshot_meta(files.snapshots()[0])
+        await runtime.installer.prepare_store(
+            meta, lambda stop: files.extract_store(meta.index, meta.term, stop)
+        )
         assert files._next_store.exists()
 
         def free_bytes(_disk, path):

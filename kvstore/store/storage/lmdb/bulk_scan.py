@@ -1,0 +1,73 @@
+"""Reads a whole table with as little work per record as possible, for backups.
+
+The checksums, the order of the keys and the number of records together prove that every record is
+intact and that none is missing, so the table's pages need no separate verification.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Any, Final, NoReturn
+
+import google_crc32c
+import lmdb
+
+from kvstore.store.storage.errors import StoreCorruptError
+from kvstore.store.storage.lmdb.checksummed import CRC_BYTES, RESIDUE
+
+_extend: Final = google_crc32c.extend
+_PAYLOAD_END: Final = -CRC_BYTES
+
+
+def value_sizes(raw: Any, table: Any, fail: Callable[[str, lmdb.Error], NoReturn]) -> Iterator[int]:
+    """Implements `ReadTxn.value_sizes` for an LMDB transaction and an `LmdbTable`."""
+    try:
+        # The limit ends the scan of a corrupt tree, which `scan_batches` then rejects.
+        records = raw.stat(table.root)["entries"]
+        for value in islice(raw.cursor(table.root).iternext(keys=False), records + 1):
+            yield max(len(value) - CRC_BYTES, 0)
+    except lmdb.Error as error:
+        fail(f"scanning table {table.name}", error)
+
+
+def scan_batches(
+    raw: Any, table: Any, fail: Callable[[str, lmdb.Error], NoReturn], counts: Iterable[int]
+) -> Iterator[tuple[list[bytes], list[bytes]]]:
+    """Implements `ReadTxn.scan_batches`."""
+    last_key, found = b"", 0
+    try:
+        expected = raw.stat(table.root)["entries"]
+        items = raw.cursor(table.root).iternext()
+        for count in counts:
+            keys, values = _verified(table, list(islice(items, count)), last_key)
+            if len(keys) < count:
+                _raise_corrupt(table, "records are missing")
+            last_key, found = keys[-1], found + count
+            yield keys, values
+        if found != expected or next(items, None) is not None:
+            _raise_corrupt(table, f"it should have {expected} records")
+    except lmdb.Error as error:
+        fail(f"scanning table {table.name}", error)
+
+
+def _verified(
+    table: Any, items: list[tuple[bytes, bytes]], last_key: bytes
+) -> tuple[list[bytes], list[bytes]]:
+    """Returns the keys and payloads of records that must follow `last_key`."""
+    seed: int = table.seed
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    for key, stored in items:
+        if len(stored) < CRC_BYTES or _extend(seed, key + stored) != RESIDUE:
+            _raise_corrupt(table, f"record checksum mismatch at key {key[:64].hex()} (hex)")
+        if key <= last_key:
+            _raise_corrupt(table, f"key {key[:64].hex()} (hex) is out of order")
+        last_key = key
+        keys.append(key)
+        values.append(stored[:_PAYLOAD_END])
+    return keys, values
+
+
+def _raise_corrupt(table: Any, reason: str) -> NoReturn:
+    raise StoreCorruptError(table.path, f"table {table.name}", reason)
