@@ -27,7 +27,7 @@ COMPILED = {
     "raft": "*",
     "kvstore/base": "bounded_cache memory protobuf_wire timestamps",
     "kvstore/store/storage": "fault_points",
-    "kvstore/store/storage/lmdb": "txn checksummed bulk_scan leaf_nodes",
+    "kvstore/store/storage/lmdb": "txn checksummed leaf_nodes",
     "kvstore/store/storage/wal": "log format index writer",
     "kvstore/store/statemachine": "apply batch command write_txn prediction handlers "
     "change_journal leases machine mvcc results tables txn wire",

@@ -74,7 +74,7 @@ POINTS: Final[Mapping[str, str]] = MappingProxyType(
         # Building a store from a snapshot file.
         "rebuild.before": "before the store image is extracted from the snapshot",
         "rebuild.piece": "after a chunk of the image is written",
-        "rebuild.after": "after the image is written and synced next to the store",
+        "rebuild.after": "after the image is written next to the store",
         # The store and its file.
         "store.before_open": "before the store file is opened",
         "store.after_open": "after the store file is opened",

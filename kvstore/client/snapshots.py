@@ -27,6 +27,7 @@ SNAPSHOT = Method("/etcdserverpb.Maintenance/Snapshot", pb.SnapshotResponse)
 
 _HASH_BYTES = 32
 _SECTOR_BYTES = 512
+_WRITE_BACK_BYTES = 8 * 1024**2
 
 
 class SnapshotCheck:
@@ -84,6 +85,7 @@ class SnapshotTarget(ExitStack):
     def __init__(self, target: Target) -> None:
         super().__init__()
         self._is_temporary = False
+        self._cached_bytes = 0
         if isinstance(target, (str, Path)):
             path = Path(target)
             if path.is_dir():
@@ -97,6 +99,12 @@ class SnapshotTarget(ExitStack):
 
     def write(self, blob: bytes) -> None:
         self._file.write(blob)
+        self._cached_bytes += len(blob)
+        if self._is_temporary and self._cached_bytes >= _WRITE_BACK_BYTES:
+            self._cached_bytes = 0
+            # On Linux, this starts writing to the disk, so that the final sync has little to do.
+            with suppress(AttributeError, OSError):
+                os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
     def finish(self) -> None:
         """Syncs the data early, so that the caller can run this slow step off the event loop."""

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from kvstore.store.node.data.snapshot_process import describe
 from kvstore.store.node.threads import Report
 from kvstore.store.storage.layout import Layout
+from kvstore.store.storage.snapshot_stream import FramedImage
 from kvstore.store.storage.store import TableSpec
 from tests.sim.storage.disk import DiskSession, Hang, ProcessDied
 from tests.sim.storage.store import SimStoreEngine
@@ -33,6 +36,23 @@ class _NoopLock:
         """Does nothing."""
 
 
+class MemoryImage:
+    """An `Image` of a simulated store. It is in memory and holds no resources."""
+
+    def __init__(self, chunks: list[bytes]) -> None:
+        self._content = b"".join(chunks)
+        self.size_bytes = len(self._content)
+
+    def read(self) -> bytes:
+        content, self._content = self._content, b""
+        return content
+
+    def close(self) -> None:
+        """Does nothing."""
+
+    stop = close
+
+
 class SimHost:
     """Implements `kvstore.store.node.host.Host` for one process incarnation."""
 
@@ -40,6 +60,7 @@ class SimHost:
         self._process = process
         self._session = session
         self._engine = SimStoreEngine(session)
+        self._stores: dict[Path, Any] = {}
         self._rng = process.world.prng.fork(f"host {process.name} {process.incarnation}")
 
     def disk(self, *, sync: bool) -> DiskSession:
@@ -53,7 +74,18 @@ class SimHost:
         return self._session.disk.cache_id(path)
 
     def open_store(self, path: Path, tables: Sequence[TableSpec], *, quota_bytes: int) -> Any:
-        return self._engine.open(path, tables, quota_bytes=quota_bytes)
+        self._stores[path] = self._engine.open(path, tables, quota_bytes=quota_bytes)
+        return self._stores[path]
+
+    def start_snapshot(
+        self, path: Path, cluster_id: int, on_end: Callable[[], None]
+    ) -> FramedImage:
+        self._engine.verify(path)
+        store = self._stores[path]
+        chunks: list[bytes] = []
+        with closing(store.read()) as txn:
+            store.copy_into(txn, chunks.append)
+            return FramedImage(describe(txn, cluster_id, store.engine), MemoryImage(chunks))
 
     def verify_for_start(self, path: Path, meanwhile: Callable[[], None]) -> bool:
         self.verify_content(path, None)

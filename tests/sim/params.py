@@ -390,6 +390,9 @@ def _members(params: Params, rng: Prng) -> None:
         # Otherwise simulated stores have too few deleted keys to index them.
         params.bounds["kvstore.store.statemachine.mvcc.STALE_RUN"] = 2
         params.bounds["kvstore.store.statemachine.compaction.dead_ranges.DEAD_SCAN_MIN"] = 3
+    if rng.fork("live snapshots").chance(1, 2):
+        # Otherwise simulated stores are too small to be streamed.
+        params.bounds["kvstore.store.node.data.snapshot_sending.LIVE_SNAPSHOT_MIN_BYTES"] = 0
     params.slow_disk_per_mille = rng.pick((0, 0, 5, 50))
     params.watch_progress_interval_s = rng.pick((0.5, 5.0, 600.0))
     params.hash_check_s = rng.pick((1.0, 10.0))

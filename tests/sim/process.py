@@ -243,6 +243,8 @@ class Process:
         except (StartupError, StorageError) as error:
             self._start_failed(error)
             return
+        # Simulated streams are in memory, and the scratch directory would be a real one.
+        runtime_of(node).opened.files.spool = lambda _stream: None  # type: ignore[method-assign,assignment]
         self.registry = Registry(node)
         self.registry.start()
         if self.world.params.zookeeper_clients:

@@ -32,7 +32,8 @@ from kvstore.store.statemachine import ABSENT, BatchAction, BatchItem
 
 _LOG = logging.getLogger(__name__)
 
-_CHUNK_BYTES: Final = 256 * 1024
+_CHUNK_BYTES: Final = 4096
+"""Blocks of a backup are multiples of this size, so they are passed on without a copy."""
 _MAX_RESPONSE_BYTES: Final = 16 * 1024**2
 _LIST_TIMEOUT_S: Final = 60.0
 _CLEANUP_S: Final = 5.0

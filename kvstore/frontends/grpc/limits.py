@@ -24,8 +24,8 @@ KEEP_ALIVES_IN_FLIGHT = 128
 KEEP_ALIVE_CACHE_ENTRIES = 1024
 """Maximum decoded keep-alive requests that are cached. Each takes under 400 bytes."""
 
-SNAPSHOT_CHUNK_BYTES = 32 * 1024
-"""Chunk size of the Snapshot stream, as etcd clients expect it."""
+SNAPSHOT_CHUNK_BYTES = 248 * 1024
+"""Chunk size of the Snapshot stream: whole sectors, and a divisor of the blocks that are read."""
 
 LEADER_CHECKS = 3
 """Consecutive checks without a leader (one per election timeout) after which a `hasleader` stream

@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Protocol
 
+from kvstore.store.node.data.snapshot_process import start_snapshot
 from kvstore.store.node.threads import ThreadWorker, Worker
 from kvstore.store.statemachine.tables import TABLES
 from kvstore.store.storage.disk import Disk, OsDisk
@@ -22,6 +23,7 @@ from kvstore.store.storage.lmdb.repacking import repack
 from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.lmdb.verification import verify_content, verify_for_start
 from kvstore.store.storage.page_cache import cache_id
+from kvstore.store.storage.snapshot_stream import FramedImage
 from kvstore.store.storage.store import Store, TableSpec
 
 
@@ -66,6 +68,14 @@ class Host(Protocol):
     def repack(self, path: Path, stop: Callable[[], bool]) -> None:
         """Fills the pages of a closed, verified store. Raises StorageError."""
 
+    def start_snapshot(
+        self, path: Path, cluster_id: int, on_end: Callable[[], None]
+    ) -> FramedImage:
+        """Starts a verified snapshot of the open store at `path`. Raises StorageError.
+
+        `on_end` is called when it no longer reads the store.
+        """
+
     def worker(self, name: str) -> Worker:
         """Starts a thread for blocking work, which reports its results to the calling event
         loop."""
@@ -107,6 +117,11 @@ class OsHost:
 
     def repack(self, path: Path, stop: Callable[[], bool]) -> None:
         repack(path, stop)
+
+    def start_snapshot(
+        self, path: Path, cluster_id: int, on_end: Callable[[], None]
+    ) -> FramedImage:
+        return start_snapshot(path, cluster_id, on_end)
 
     def worker(self, name: str) -> Worker:
         return ThreadWorker(name)

@@ -7,6 +7,7 @@ last commit. Invariant I58 checks the content.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -15,7 +16,9 @@ from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.statemachine.jobs import run
+from kvstore.store.storage.snapshot_stream import SnapshotStream
 from tests.linear.history import KV
+from tests.sim.host import MemoryImage
 from tests.sim.networking.client_network import ServerStream
 from tests.sim.tracking.canonical_history import kv_of
 from tests.sim.workloads.clients import Clients, Script, Sleep, Wait, run_script
@@ -42,27 +45,11 @@ class Backup:
     leases: frozenset[int]
 
 
-class _ImageStream:
-    """A `SnapshotStream` of a simulated store. The image is in memory and holds no resources."""
-
-    def __init__(self, files: Any) -> None:
-        chunks: list[bytes] = []
-        txn = files.store.read()
-        try:
-            files.store.copy_into(txn, chunks.append)
-        finally:
-            txn.close()
-        self._content = b"".join(chunks)
-        self.size_bytes = len(self._content)
-
-    def read(self) -> bytes:
-        content, self._content = self._content, b""
-        return content
-
-    def close(self) -> None:
-        """Does nothing, because the stream holds no resources."""
-
-    stop = free_space = close
+def _stream_image(files: Any) -> SnapshotStream:
+    chunks: list[bytes] = []
+    with closing(files.store.read()) as txn:
+        files.store.copy_into(txn, chunks.append)
+    return SnapshotStream(MemoryImage(chunks))
 
 
 def start_backups(clients: Clients) -> None:
@@ -85,8 +72,7 @@ def _save(clients: Clients, process: Process, resume: Callable[[Any], None]) -> 
     world, running = clients.cluster.world, process.runtime
     assert running is not None, "a serving member must be running"
     files: Any = running.opened.files
-    files.stream_backup = lambda _time_marks: _ImageStream(files)
-    files.spool = _ImageStream.close
+    files.stream_backup = lambda _time_marks: _stream_image(files)
     requested_ns, incarnation = world.now_ns, process.incarnation
     responses: list[rpc_pb2.SnapshotResponse] = []
 

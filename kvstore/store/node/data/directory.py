@@ -20,7 +20,7 @@ from typing import NamedTuple
 from kvstore.store.backup.export_process import ExportedStore
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.repair_history import SNAPSHOT, STORE, RepairHistory
-from kvstore.store.node.data.snapshot_process import describe, start_snapshot
+from kvstore.store.node.data.snapshot_process import describe
 from kvstore.store.node.errors import ForeignDataDirError
 from kvstore.store.node.host import Host, Lock
 from kvstore.store.node.leases.deadlines import minimum_ttl_s
@@ -618,7 +618,7 @@ class MemberFiles:
     def stream_snapshot(self, cluster_id: int) -> LiveSnapshot:
         """Opens a stream of a snapshot of the last commit."""
         return LiveSnapshot(
-            start_snapshot(self._layout.store, cluster_id, self._clear_stale_readers)
+            self._host.start_snapshot(self._layout.store, cluster_id, self._clear_stale_readers)
         )
 
     def _clear_stale_readers(self) -> None:

@@ -7,7 +7,8 @@ intact and that none is missing, so the table's pages need no separate verificat
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from itertools import islice, repeat
+from operator import lt, sub
 from typing import Any, Final, NoReturn
 
 import google_crc32c
@@ -25,8 +26,8 @@ def value_sizes(raw: Any, table: Any, fail: Callable[[str, lmdb.Error], NoReturn
     try:
         # The limit ends the scan of a corrupt tree, which `scan_batches` then rejects.
         records = raw.stat(table.root)["entries"]
-        for value in islice(raw.cursor(table.root).iternext(keys=False), records + 1):
-            yield max(len(value) - CRC_BYTES, 0)
+        values = islice(raw.cursor(table.root).iternext(keys=False), records + 1)
+        yield from map(sub, map(len, values), repeat(CRC_BYTES))
     except lmdb.Error as error:
         fail(f"scanning table {table.name}", error)
 
@@ -40,9 +41,10 @@ def scan_batches(
         expected = raw.stat(table.root)["entries"]
         items = raw.cursor(table.root).iternext()
         for count in counts:
-            keys, values = _verified(table, list(islice(items, count)), last_key)
-            if len(keys) < count:
+            batch = list(islice(items, count))
+            if len(batch) < count:
                 _raise_corrupt(table, "records are missing")
+            keys, values = _verified(table, batch, last_key)
             last_key, found = keys[-1], found + count
             yield keys, values
         if found != expected or next(items, None) is not None:
@@ -55,18 +57,12 @@ def _verified(
     table: Any, items: list[tuple[bytes, bytes]], last_key: bytes
 ) -> tuple[list[bytes], list[bytes]]:
     """Returns the keys and payloads of records that must follow `last_key`."""
-    seed: int = table.seed
-    keys: list[bytes] = []
-    values: list[bytes] = []
-    for key, stored in items:
-        if len(stored) < CRC_BYTES or _extend(seed, key + stored) != RESIDUE:
-            _raise_corrupt(table, f"record checksum mismatch at key {key[:64].hex()} (hex)")
-        if key <= last_key:
-            _raise_corrupt(table, f"key {key[:64].hex()} (hex) is out of order")
-        last_key = key
-        keys.append(key)
-        values.append(stored[:_PAYLOAD_END])
-    return keys, values
+    keys = [key for key, _ in items]
+    if _extend(table.seed, table.crc_reset.join(map(b"".join, items))) != RESIDUE:
+        _raise_corrupt(table, f"record checksum mismatch from key {keys[0][:64].hex()} (hex) on")
+    if not all(map(lt, [last_key, *keys], keys, strict=False)):
+        _raise_corrupt(table, f"keys are out of order from key {keys[0][:64].hex()} (hex) on")
+    return keys, [stored[:_PAYLOAD_END] for _, stored in items]
 
 
 def _raise_corrupt(table: Any, reason: str) -> NoReturn:

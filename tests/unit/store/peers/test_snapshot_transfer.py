@@ -14,6 +14,8 @@ import pytest
 from kvstore.store.peers import snapshot_transfer, wire
 from kvstore.store.peers.wire import FrameKind
 from kvstore.store.statemachine import Member
+from kvstore.store.storage.disk import OsDisk
+from kvstore.store.storage.snapshot import image
 from raft.messages import to_wire
 from tests.support.event_loops import on_loop
 from tests.support.sizes import sized
@@ -221,6 +223,52 @@ async def test_idle_sender_times_out(
             wire.frame(FrameKind.RECEIVED, False, "the sender stopped responding")
         )
         assert files(two) == []
+
+
+@on_loop
+async def test_receiver_does_not_time_out_while_the_sender_verifies(tmp_path: Path) -> None:
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
+        path = snapshot_file(tmp_path / "out", 300_000)
+        content = FileContent(path)
+        blocks = [await content.read(), await content.read()]
+
+        async def read() -> bytes:
+            if len(blocks) == 1:
+                await asyncio.sleep(3 * snapshot_transfer.SNAPSHOT_IDLE_S)
+            return blocks.pop(0)
+
+        content.read = read
+        assert await one.peers.send_snapshot(2, announcement(), content)
+        assert two.snapshots[0][1].read_bytes() == path.read_bytes()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_intact", [True, False])
+@on_loop
+async def test_store_is_extracted_while_the_snapshot_arrives(
+    tmp_path: Path, is_intact: bool
+) -> None:
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
+        path, store = snapshot_file(tmp_path / "out", 24 * 1024**2), two.local.received_store
+        expected = b"".join(image(OsDisk(), path))
+        content = FileContent(path)
+        read, read_bytes = content.read, 0
+
+        async def pause_near_the_end() -> bytes:
+            nonlocal read_bytes
+            block = await read()
+            read_bytes += len(block)
+            if read_bytes == content.size_bytes:
+                await until_async(lambda: store.exists() and store.stat().st_size > 8 * 1024**2)
+                return block if is_intact else bytes(len(block))
+            return block
+
+        content.read = pause_near_the_end
+        assert await one.peers.send_snapshot(2, announcement(), content) is is_intact
+        if is_intact:
+            assert store.read_bytes() == expected
+        else:
+            assert (files(two), store.exists()) == ([], False)
 
 
 SNAPSHOT_GARBAGE = {

@@ -54,10 +54,12 @@ def test_stream_returns_whole_image(tmp_path: Path, aside_after: int | None) -> 
 
 
 def test_failed_spill_fails_next_read(tmp_path: Path) -> None:
-    stream = SnapshotStream(FakeImage())
+    image = FakeImage()
+    stream = SnapshotStream(image)
     stream.read()
     with pytest.raises(DiskError):
         stream.spill(OsDisk(), tmp_path / "missing" / "aside")
+    assert image.is_closed  # A stalled receiver would otherwise make the store grow forever.
     with pytest.raises(StoreFailedError, match="are missing"):
         _rest(stream)
     stream.close()

@@ -1,0 +1,144 @@
+"""Tests of streaming the live store to a follower."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from kvstore.store.node.data import snapshot_sending, store_streams
+from kvstore.store.node.data.stream_pacing import StreamPacer
+from kvstore.store.node.limits import DELAYED_WRITE_S, THROTTLED_STREAM_BYTES_PER_S
+from kvstore.store.node.node import Node
+from kvstore.store.peers.network import TcpNetwork
+from kvstore.store.storage.errors import StorageError
+from tests.support.event_loops import in_real_time, on_loop
+from tests.support.internals import runtime_of
+from tests.support.time_limits import until_async
+from tests.unit.store.node.nodes import Nodes, forget_logs, get, put, running
+
+_SUBPROCESS = "a subprocess copies the store"
+_KEYS = 40
+
+
+@pytest.fixture(autouse=True)
+def _stream_small_stores(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot_sending, "LIVE_SNAPSHOT_MIN_BYTES", 0)
+    monkeypatch.setattr(snapshot_sending, "SNAPSHOT_SEND_RETRY_S", 0.01)
+
+
+async def fill(node: Node) -> None:
+    for number in range(_KEYS):
+        await put(node, b"k%d" % number, b"value-%d-" % number + os.urandom(number**2 * 200))
+
+
+@asynccontextmanager
+async def one_behind(tmp_path: Path) -> AsyncIterator[tuple[Nodes, Node, str]]:
+    """Yields the cluster, its leader, and the name of a stopped member that needs a snapshot."""
+    async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
+        leader = await nodes.leader()
+        behind = next(node for node in nodes.by_name.values() if node is not leader)
+        await behind.stop()
+        del nodes.by_name[behind.config.name]
+        await fill(leader)
+        await forget_logs(leader, *nodes.by_name.values())
+        yield nodes, leader, behind.config.name
+
+
+async def catch_up(nodes: Nodes, leader: Node, name: str) -> None:
+    back = await nodes.start(name, nodes.urls("a", "b", "c"))
+    await until_async(lambda: back.revision == leader.revision, timeout_s=30)
+    for key in (b"k0", b"k%d" % (_KEYS - 1)):
+        assert (await get(back, key)).kvs == (await get(leader, key)).kvs
+    assert not runtime_of(back).opened.files.received_store.exists()
+
+
+@pytest.mark.integration
+@in_real_time(_SUBPROCESS)
+async def test_leader_writes_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with one_behind(tmp_path) as (nodes, leader, name):
+        monkeypatch.setattr(runtime_of(leader).snapshots, "usable", None)
+        await catch_up(nodes, leader, name)
+        await until_async(lambda: not runtime_of(leader).streams._streams)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("has_space", [True, False])
+@in_real_time(_SUBPROCESS)
+async def test_growing_store_is_released_and_the_follower_still_catches_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_space: bool
+) -> None:
+    monkeypatch.setattr(store_streams, "MAX_STREAM_GROWTH_BYTES", -1)
+    async with one_behind(tmp_path) as (nodes, leader, name):
+        runtime, released = runtime_of(leader), []
+        files, spool = runtime.opened.files, runtime.opened.files.spool
+
+        def spool_and_look(stream) -> None:
+            try:
+                if has_space:
+                    spool(stream)
+                else:
+                    stream.spill(files.disk, tmp_path / "missing" / "spool")
+            finally:
+                released.append(stream._image._image._process.returncode is not None)
+
+        monkeypatch.setattr(files, "spool", spool_and_look)
+        if has_space:
+            monkeypatch.setattr(runtime.snapshots, "usable", None)
+        await catch_up(nodes, leader, name)
+        assert released == [True]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("number", [1, _KEYS - 1])
+@pytest.mark.parametrize("kind", ["snapshot", "backup"])
+@in_real_time(_SUBPROCESS)
+async def test_stream_of_a_corrupt_store_is_never_complete(
+    tmp_path: Path, kind: str, number: int
+) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        await fill(node)
+        runtime_of(node).core.applier.flush()
+        files, marker = runtime_of(node).opened.files, b"value-%d-" % number
+        path, received = files.received_store.with_name("store.mdb"), []
+        content = path.read_bytes()
+        with path.open("r+b") as file:
+            file.write(content.replace(marker, marker.upper()))
+
+        def read() -> None:
+            stream = files.stream_snapshot(1) if kind == "snapshot" else files.stream_backup()
+            try:
+                received.append(-stream.size_bytes)
+                received.extend(map(len, iter(stream.read, b"")))
+            finally:
+                stream.close()
+
+        with pytest.raises(StorageError, match="checksum"):
+            read()
+        assert not received or sum(received) < 0
+        with path.open("r+b") as file:
+            file.write(content)
+
+
+@on_loop
+async def test_stream_is_throttled_only_while_an_entry_waits() -> None:
+    clock = asyncio.get_running_loop().time
+    raft = SimpleNamespace(applied_index=0, last_index=1)
+    pacer = StreamPacer(SimpleNamespace(raft=raft, clock=clock))
+
+    async def seconds_for_one_second_of_data() -> float:
+        began = clock()
+        await pacer.pace(THROTTLED_STREAM_BYTES_PER_S)
+        return round(clock() - began, 1)
+
+    assert await seconds_for_one_second_of_data() == 0
+    await asyncio.sleep(1.1 * DELAYED_WRITE_S)
+    assert [await seconds_for_one_second_of_data() for _ in range(2)] == [1, 1]
+    raft.applied_index, raft.last_index = 1, 2
+    assert await seconds_for_one_second_of_data() == 0

@@ -1,0 +1,64 @@
+"""Tests that the scan of a backup notices every kind of damage without the page verifier."""
+
+from __future__ import annotations
+
+import mmap
+import struct
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from kvstore.store.storage.errors import StoreCorruptError
+from kvstore.store.storage.lmdb.store import LmdbStore
+from kvstore.store.storage.store import TableSpec
+
+TABLES = (TableSpec("plain"),)
+RECORDS = [(b"key-%03d" % number, b"value-%03d" % number * (number % 9)) for number in range(500)]
+_LOWER_AT, _OFFSETS_AT = 12, 16
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    with closing(LmdbStore(tmp_path / "store", TABLES)) as store:
+        txn = store.write()
+        txn.put_many("plain", RECORDS)
+        txn.commit()
+    return tmp_path / "store"
+
+
+def scanned(path: Path) -> list[tuple[bytes, bytes]]:
+    with closing(LmdbStore(path, TABLES, read_only=True)) as store, closing(store.read()) as txn:
+        sizes = list(txn.value_sizes("plain"))
+        batches = txn.scan_batches("plain", [1] * 300 + [len(sizes) - 300])
+        records = [record for batch in batches for record in zip(*batch, strict=True)]
+    assert sizes == [len(value) for _, value in records]
+    return records
+
+
+def flip_value(page: memoryview) -> None:
+    page[bytes(page).rindex(b"value-")] ^= 1  # The middle of a page may have stale bytes.
+
+
+def lose_record(page: memoryview) -> None:
+    struct.pack_into("=H", page, _LOWER_AT, struct.unpack_from("=H", page, _LOWER_AT)[0] - 2)
+
+
+def repeat_record(page: memoryview) -> None:
+    page[_OFFSETS_AT : _OFFSETS_AT + 2] = bytes(page[_OFFSETS_AT + 2 : _OFFSETS_AT + 4])
+
+
+def test_intact_table_is_scanned(path: Path) -> None:
+    assert scanned(path) == RECORDS
+
+
+@pytest.mark.parametrize("number", [1, 250, 499])
+@pytest.mark.parametrize("damage", [flip_value, lose_record, repeat_record])
+def test_damage_is_detected(path: Path, damage: Callable[[memoryview], None], number: int) -> None:
+    content = bytearray(path.read_bytes())
+    start = content.index(b"".join(RECORDS[number])) // mmap.PAGESIZE * mmap.PAGESIZE
+    damage(memoryview(content)[start : start + mmap.PAGESIZE])
+    path.write_bytes(content)
+    with pytest.raises(StoreCorruptError):
+        scanned(path)
