@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import calls
+from benchmarks.operations import transfers
 from benchmarks.operations.growth import growth
 from benchmarks.operations.maintenance import backup, compaction, page
 from benchmarks.operations.sizes import Sizes
@@ -16,6 +17,7 @@ from benchmarks.scenarios.rows import LOADS, Row
 from benchmarks.scenarios.specials import run_special
 from benchmarks.sides import Kind, Side, StoreError
 from tests.support.servers import KVSTORE
+from tests.support.tools import require
 
 pytestmark = [pytest.mark.process, pytest.mark.nightly, pytest.mark.timeout(120)]
 TIMING = Timing(seconds=0.3, warmup_s=0.1)
@@ -52,6 +54,17 @@ def test_maintenance_benchmarks_on_one_member(tmp_path: Path) -> None:
         assert 0 < page(side, replace(sizes, keys=1999))["CPU ms, median"] < 1000
         assert backup(side, sizes)["MB"] > 0.2
         assert side.count() == 2000
+
+
+@pytest.mark.parametrize("value_bytes", [128, 100_000])
+def test_transfers_benchmark_on_one_member(tmp_path: Path, value_bytes: int) -> None:
+    etcdctl = Path(require("etcdctl"))
+    sizes = Sizes(data_mb=20, value_bytes=0, rate=50, timeout_s=60, keys=2000)
+    sizes = transfers.shape(sizes, value_bytes)
+    with Side.running(Kind("kvstore", KVSTORE), tmp_path, 1) as side, side.active():
+        run = transfers.measure(side, sizes, etcdctl)
+    rows = transfers.transfers_table({sizes: ([run], [run])}).splitlines()[2:]
+    assert [row.split(" | ")[4] for row in rows] == ["1.00"] * 3
 
 
 def test_growth_benchmark_at_two_sizes(tmp_path: Path) -> None:
