@@ -27,7 +27,8 @@ COMPILED = {
     "raft": "*",
     "kvstore/base": "bounded_cache memory protobuf_wire timestamps",
     "kvstore/store/storage": "fault_points",
-    "kvstore/store/storage/lmdb": "txn checksummed",
+    "kvstore/store/storage/lmdb": "txn checksummed commit_guard commit_pages page_checksums "
+    "page_format",
     "kvstore/store/storage/wal": "log format index writer",
     "kvstore/store/statemachine": "apply batch command write_txn prediction handlers "
     "change_journal leases machine mvcc results tables txn wire",

@@ -289,6 +289,9 @@ class MemoryStore:
     def check_written(self) -> None:
         """Does nothing, because writes to memory cannot fail."""
 
+    def verify_pages(self) -> None:
+        """Does nothing, because there are no pages."""
+
     def sync(self) -> None:
         self._check_open()
         store_point("store.before_final_sync", "<memory>")

@@ -26,7 +26,8 @@ class TableSpec:
     name: str
     long_keys: bool = False
     grows: bool = False
-    """Whether new keys always sort last, so that pages can be filled completely."""
+    """Whether new keys always sort last, and values never change. Pages are then filled completely,
+    and a record that `get` finds is right if its own checksum matches."""
 
 
 def tail_name(table: str) -> str:
@@ -49,7 +50,7 @@ class EngineInfo:
 
 
 class ReadTxn(Protocol):
-    """A consistent view. Reads verify checksums and raise StoreCorruptError on a mismatch."""
+    """A consistent view. Reads verify what they depend on, and raise StoreCorruptError."""
 
     index: object
     """None, or an index of the store that the caller attaches for its own readers."""
@@ -158,9 +159,14 @@ class Store(Protocol):
         """Returns the space used by live records (etcd's dbSizeInUse)."""
 
     def check_written(self) -> None:
-        """Raises StoreCorruptError if write-back of an unsynced page has failed.
+        """Raises StoreCorruptError if write-back of an unsynced page has failed, or if any thread
+        has found a corrupt page. The check takes microseconds."""
 
-        Reads could then return a stale page. The check takes microseconds.
+    def verify_pages(self) -> None:
+        """Raises StoreCorruptError unless the file is as the last commit left it.
+
+        Only this process knows that commit, so it must call this when another one reads the file.
+        Runs in a thread, and takes about a third of a second per gigabyte.
         """
 
     def sync(self) -> None:

@@ -12,8 +12,9 @@ import contextlib
 import fcntl
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -40,6 +41,7 @@ from kvstore.store.storage.limits import (
     SPARE_TXNS,
 )
 from kvstore.store.storage.lmdb.checksummed import table_seed
+from kvstore.store.storage.lmdb.commit_guard import CommitGuard
 from kvstore.store.storage.lmdb.engine import engine_version, open_file, table_name
 from kvstore.store.storage.lmdb.txn import (
     Fail,
@@ -58,6 +60,8 @@ _CORRUPTION_ERRORS: Final = (
     lmdb.InvalidError,
     lmdb.VersionMismatchError,
     lmdb.PanicError,
+    lmdb.BadRslotError,
+    lmdb.MapResizedError,
     *(  # These exist only if the library includes LMDB 1.0.
         getattr(lmdb, name) for name in ("ProblemError", "BadChecksumError") if hasattr(lmdb, name)
     ),
@@ -90,8 +94,8 @@ class LmdbStore:
         IncompatibleEngineError.
 
         `map_bytes` overrides the map size derived from the quota, for testing a full store. With
-        `read_only`, another process may write to the file concurrently. Each commit runs inside
-        `time_commit()`, in the committing thread.
+        `read_only`, another process may write to the file concurrently, so reads verify only
+        records, and no pages. Each commit runs inside `time_commit()`, in the committing thread.
         """
         self._path = path
         self._time_commit = time_commit
@@ -126,10 +130,13 @@ class LmdbStore:
 
         # Before reading, verify that no write-back has failed and that the file is complete.
         self._write_back = WriteBack(path)
+        self._guard: CommitGuard | None = None
         try:
             self.check_written()
             self._check_not_truncated()
             self._tables = self._open_tables(tables, read_only)
+            if not read_only:
+                self._guard = CommitGuard(self._env, path)
         except (lmdb.Error, StoreCorruptError) as error:
             self._write_back.close()
             self._env.close()
@@ -201,26 +208,37 @@ class LmdbStore:
 
     def read(self) -> LmdbReadTxn:
         try:
-            return LmdbReadTxn(self._env.begin(), self._tables, self._fail)
+            if self._guard is None:
+                return LmdbReadTxn(self._env.begin(), None, self._tables, self._fail)
+            raw, pages = self._guard.begin_read()
+            return LmdbReadTxn(raw, pages, self._tables, self._fail)
         except lmdb.Error as error:
             self._fail("starting a read transaction", error)
 
     def write(self, *, long: bool = False) -> LmdbWriteTxn:
         assert not self._writing, "a write transaction is already open"
+        assert self._guard is not None, "the store is read-only"
         thread = self._long_thread if long else None
         try:
             if thread is None:
-                raw = self._env.begin(write=True)
+                raw, pages = self._guard.begin_write()
             else:
-                raw = thread.submit(self._env.begin, write=True).result()
+                raw, pages = thread.submit(self._guard.begin_write).result()
         except lmdb.Error as error:
             self._fail("starting a write transaction", error)
         self._writing = True
         if thread is None:
-            return LmdbWriteTxn(raw, self._tables, self._fail, self._write_ended, self._time_commit)
+            return LmdbWriteTxn(
+                raw, pages, self._tables, self._fail, self._write_ended, self._commit
+            )
         return LmdbLongTxn(
-            raw, self._tables, self._fail, self._write_ended, self._time_commit, thread
+            raw, pages, self._tables, self._fail, self._write_ended, self._commit, thread
         )
+
+    def _commit(self, raw: Any) -> None:
+        assert self._guard is not None
+        with self._time_commit():
+            self._guard.commit(raw)
 
     def size_bytes(self) -> int:
         if not self._size_bytes:
@@ -238,6 +256,19 @@ class LmdbStore:
     def check_written(self) -> None:
         if reason := self._write_back.failure():
             raise StoreCorruptError(self._path, "its on-disk pages", f"a write failed ({reason})")
+        if self._guard is not None:
+            self._guard.raise_earlier_failure()
+
+    def verify_pages(self) -> None:
+        if self._guard is not None:
+            with self._kept_open("verifying"), contextlib.closing(self.read()) as txn:
+                self._guard.verify_files()
+                self._verify_all(txn)
+
+    def _verify_all(self, txn: LmdbReadTxn) -> None:
+        self.check_written()
+        if txn.pages is not None:
+            txn.pages.verify_all()
 
     def sync(self) -> None:
         store_point("store.before_final_sync", self._path)
@@ -274,23 +305,28 @@ class LmdbStore:
         stop: Callable[[], bool] = lambda: False,
     ) -> None:
         assert isinstance(txn, LmdbReadTxn)
-        with self._copies_changed:
-            if self._closed:
-                raise StoreFailedError(self._path, "copying", "the store is closed")
-            self._copies += 1
-        try:
+        with self._kept_open("copying"):
             # Once the kernel has evicted an unwritten page, reading it fails without a clear cause.
             self.check_written()
+            check = partial(self._verify_all, txn)
             with contextlib.closing(
-                LmdbImage(
-                    self._env, txn.raw, path=self._path, fail=self._fail, check=self.check_written
-                )
+                LmdbImage(self._env, txn.raw, path=self._path, fail=self._fail, check=check)
             ) as image:
                 while chunk := image.read():
                     if stop():
                         raise CopyCanceledError(self._path)
                     store_point("store.copy_piece", self._path)
                     write(chunk)
+
+    @contextlib.contextmanager
+    def _kept_open(self, action: str) -> Iterator[None]:
+        """Makes `close` wait for work in another thread."""
+        with self._copies_changed:
+            if self._closed:
+                raise StoreFailedError(self._path, action, "the store is closed")
+            self._copies += 1
+        try:
+            yield
         finally:
             with self._copies_changed:
                 self._copies -= 1
@@ -307,6 +343,8 @@ class LmdbStore:
             while self._copies:
                 self._copies_changed.wait()
         self._long_thread.shutdown()
+        if self._guard is not None:
+            self._guard.close()
         self._env.close()
         self._write_back.close()
 
@@ -402,7 +440,7 @@ class LmdbImage:
         fail: Fail,
         check: Callable[[], None],
     ) -> None:
-        """Starts the copy. `check` runs at the end and raises if the copy may have stale pages."""
+        """Starts the copy. `check` runs at the end and raises if the copy may have wrong pages."""
         self._path = path
         self._fail = fail
         self._check = check
@@ -433,11 +471,11 @@ class LmdbImage:
             chunk = read_all(self._read_fd, COPY_CHUNK_BYTES)
         if not chunk:
             self._thread.join()
+            self._check()
             if isinstance(self._failure, lmdb.Error):
                 self._fail("copying", self._failure)
             if self._failure is not None:
                 raise StoreFailedError(self._path, "copying", str(self._failure)) from self._failure
-            self._check()
         return chunk
 
     def close(self) -> None:

@@ -2,13 +2,14 @@
 
 Short keys are the hot path: one LMDB call, one CRC and one slice. Long keys cost that path a single
 comparison and are handled by `LongKeys`.
+
+Each read verifies the records that it finds, and then the pages that led to them (`commit_pages`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor
-from contextlib import AbstractContextManager
 from itertools import islice, starmap
 from operator import add, gt
 from typing import Any, Final, NoReturn
@@ -25,7 +26,9 @@ from kvstore.store.storage.lmdb.checksummed import (
     append_checksum,
     crc_reset_bytes,
 )
+from kvstore.store.storage.lmdb.commit_pages import CommitPages
 from kvstore.store.storage.lmdb.long_keys import LongKeys, pointer_of
+from kvstore.store.storage.store import tail_name
 
 _extend: Final = google_crc32c.extend
 _PAYLOAD_END: Final = -CRC_BYTES
@@ -42,7 +45,17 @@ Fail = Callable[[str, lmdb.Error], NoReturn]
 class LmdbTable:
     """A table's databases and checksum seeds. `tail` is set only for tables with long keys."""
 
-    __slots__ = ("crc_reset", "grows", "name", "path", "root", "seed", "tail", "tail_seed")
+    __slots__ = (
+        "crc_reset",
+        "grows",
+        "name",
+        "path",
+        "root",
+        "seed",
+        "tail",
+        "tail_name",
+        "tail_seed",
+    )
 
     def __init__(
         self,
@@ -61,6 +74,7 @@ class LmdbTable:
         self.seed = seed
         self.crc_reset = crc_reset_bytes(seed)
         self.tail = tail
+        self.tail_name = tail_name(name)
         self.tail_seed = tail_seed
         self.grows = grows
 
@@ -73,11 +87,15 @@ def stat_bytes(stat: Any) -> int:
 class LmdbReadTxn:
     """A consistent view of the store; implements `store.ReadTxn`."""
 
-    __slots__ = ("_cursors", "_fail", "_get", "_tables", "index", "raw")
+    __slots__ = ("_cursors", "_fail", "_get", "_tables", "index", "pages", "raw")
 
-    def __init__(self, raw: Any, tables: dict[str, LmdbTable], fail: Fail) -> None:
+    def __init__(
+        self, raw: Any, pages: CommitPages | None, tables: dict[str, LmdbTable], fail: Fail
+    ) -> None:
         self.raw = raw
         """The underlying LMDB transaction, used for copying the store."""
+        self.pages = pages
+        """The pages of the commit that this transaction began with; None in a read-only store."""
         self.index: object = None
         self._get = raw.get
         self._tables = tables
@@ -91,12 +109,14 @@ class LmdbReadTxn:
         try:
             stored: bytes | None = self._get(key, None, spec.root)
             if stored is None:
-                _check_miss(spec, spec.seed, self._cursor(spec), key)
+                self._check_absent(spec, self._cursor(spec), key)
                 return None
         except lmdb.Error as error:
             self._fail(f"reading table {table}", error)
         if _extend(spec.seed, key + stored) != RESIDUE:
             _raise_corrupt(spec, key)
+        if not spec.grows:
+            self.verify_pages(table, key, key)
         return stored[:_PAYLOAD_END]
 
     def get_many(
@@ -113,11 +133,13 @@ class LmdbReadTxn:
                     continue
                 stored = get(key, None, root)
                 if stored is None:
-                    _check_miss(spec, seed, self._cursor(spec), key)
+                    self._check_absent(spec, self._cursor(spec), key)
                     append(None)
                     continue
                 if _extend(seed, key + stored) != RESIDUE:
                     _raise_corrupt(spec, key)
+                if not spec.grows:
+                    self.verify_pages(table, key, key)
                 append(stored[:_PAYLOAD_END])
                 if (max_bytes := max_bytes - len(stored)) < 0:
                     break
@@ -133,12 +155,15 @@ class LmdbReadTxn:
             item = _check_around(spec, spec.seed, self._cursor(spec), key)
         except lmdb.Error as error:
             self._fail(f"reading table {table}", error)
-        if item is None:
-            return None
-        found, stored = item
-        if len(found) > KEY_BYTES_MAX:
-            return next(self.scan(table, key, stop), None)
-        return (found, stored[:_PAYLOAD_END]) if stop is None or found < stop else None
+        if item is not None:
+            found, stored = item
+            if len(found) > KEY_BYTES_MAX:
+                return next(self.scan(table, key, stop), None)
+            if stop is None or found < stop:
+                self.verify_pages(table, key, found)
+                return found, stored[:_PAYLOAD_END]
+        self.verify_pages(table, key, stop)
+        return None
 
     def seek_last(self, table: str, below: bytes | None = None) -> tuple[bytes, bytes] | None:
         return next(self.scan(table, stop=below, reverse=True), None)
@@ -176,6 +201,7 @@ class LmdbReadTxn:
             any_long = spec.tail is not None and self.raw.stat(spec.tail)["entries"] > 0
         except lmdb.Error as error:
             self._fail(f"scanning table {table}", error)
+        self.verify_pages(table, items[-1][0] if items and len(items) == max_keys else b"", stop)
         if not items:
             return [], []
         columns = zip(*items, strict=True)
@@ -220,6 +246,8 @@ class LmdbReadTxn:
                     records += in_tail - 1 - self._long(spec).nodes()
         except lmdb.Error as error:
             self._fail(f"counting table {table}", error)
+        if self.pages is not None:
+            self.pages.verify_table_records()
         return records
 
     def size_bytes(self, table: str) -> int:
@@ -233,6 +261,14 @@ class LmdbReadTxn:
     def close(self) -> None:
         self.raw.abort()
 
+    def verify_pages(self, database: str, low: bytes, high: bytes | None) -> bytes | None:
+        """See `CommitPages.verify_range`."""
+        return None if self.pages is None else self.pages.verify_range(database, low, high)
+
+    def _check_absent(self, spec: LmdbTable, cursor: Any, key: bytes) -> None:
+        _check_miss(spec, spec.seed, cursor, key)
+        self.verify_pages(spec.name, key, key)
+
     def _scan_forward(
         self, spec: LmdbTable, start: bytes, stop: bytes | None
     ) -> Iterator[tuple[bytes, bytes]]:
@@ -242,16 +278,17 @@ class LmdbReadTxn:
             limit = pointer_of(stop) + b"\0"  # The pointer itself is still in range.
         try:
             cursor = self.raw.cursor(spec.root)
-            if _check_around(spec, seed, cursor, begin) is None:
-                return
-            cursor.set_range(begin)
-            for key, stored in cursor.iternext():
+            is_found = _check_around(spec, seed, cursor, begin) is not None
+            next_leaf: bytes | None = begin
+            for key, stored in cursor.iternext() if is_found and cursor.set_range(begin) else ():
                 if _extend(seed, key + stored) != RESIDUE:
                     _raise_corrupt(spec, key)
                 if key < begin:
                     _raise_out_of_order(spec, key)
                 if limit is not None and key >= limit:
-                    return  # This record was verified too, so the range really ends here.
+                    break
+                if next_leaf is not None and key >= next_leaf:
+                    next_leaf = self.verify_pages(spec.name, begin, key)
                 begin = key + b"\0"
                 if len(key) <= KEY_BYTES_MAX:
                     yield key, stored[:_PAYLOAD_END]
@@ -260,6 +297,7 @@ class LmdbReadTxn:
                 yield from self._long(spec).ascend(stored[:_PAYLOAD_END], head, start, stop)
         except lmdb.Error as error:
             self._fail(f"scanning table {spec.name}", error)
+        self.verify_pages(spec.name, begin, limit)
 
     def _scan_reverse(
         self, spec: LmdbTable, start: bytes, stop: bytes | None
@@ -275,17 +313,20 @@ class LmdbReadTxn:
             if limit is not None:
                 _check_around(spec, seed, cursor, limit)
             if limit is None or not cursor.set_range(limit):
-                if not cursor.last():
-                    return
-            elif not cursor.prev():
-                return
-            for key, stored in cursor.iterprev():
+                is_found = cursor.last()
+            else:
+                is_found = cursor.prev()
+            pages, leaf_start = self.pages, _AFTER_ALL_KEYS
+            for key, stored in cursor.iterprev() if is_found else ():
                 if _extend(seed, key + stored) != RESIDUE:
                     _raise_corrupt(spec, key)
                 if limit is not None and key >= limit:
                     _raise_out_of_order(spec, key)
                 if key < floor:
-                    return
+                    break
+                if pages is not None and key < leaf_start:
+                    pages.verify_range(spec.name, key, limit)
+                    leaf_start = pages.leaf_start(spec.name, key)
                 limit = key
                 if len(key) <= KEY_BYTES_MAX:
                     yield key, stored[:_PAYLOAD_END]
@@ -295,6 +336,7 @@ class LmdbReadTxn:
                 yield from self._long(spec).descend(stored[:_PAYLOAD_END], head, start, stop)
         except lmdb.Error as error:
             self._fail(f"scanning table {spec.name}", error)
+        self.verify_pages(spec.name, floor, limit)
 
     def _get_long(self, spec: LmdbTable, key: bytes) -> bytes | None:
         if not key or spec.tail is None:
@@ -305,7 +347,7 @@ class LmdbReadTxn:
             self._fail(f"reading table {spec.name}", error)
 
     def _long(self, spec: LmdbTable) -> LongKeys:
-        return LongKeys(_Databases(self.raw, spec))
+        return LongKeys(_Databases(self, spec))
 
     def _cursor(self, spec: LmdbTable) -> Any:
         cursor = self._cursors.get(spec.name)
@@ -317,19 +359,21 @@ class LmdbReadTxn:
 class LmdbWriteTxn(LmdbReadTxn):
     """The write transaction; implements `store.WriteTxn`."""
 
-    __slots__ = ("_large_bytes", "_on_end", "_open", "_time_commit")
+    __slots__ = ("_large_bytes", "_on_end", "_open", "_publish")
 
     def __init__(
         self,
         raw: Any,
+        pages: CommitPages,
         tables: dict[str, LmdbTable],
         fail: Fail,
         on_end: Callable[[int], None],
-        time_commit: Callable[[], AbstractContextManager[object]],
+        publish: Callable[[Any], None],
     ) -> None:
-        super().__init__(raw, tables, fail)
+        """`publish` commits the LMDB transaction."""
+        super().__init__(raw, pages, tables, fail)
         self._on_end = on_end
-        self._time_commit = time_commit
+        self._publish = publish
         self._open = True
         self._large_bytes = 0
 
@@ -386,8 +430,9 @@ class LmdbWriteTxn(LmdbReadTxn):
         try:
             if 0 < len(key) <= KEY_BYTES_MAX:
                 if self.raw.delete(key, b"", spec.root):
+                    self.verify_pages(table, key, key)
                     return True
-                _check_miss(spec, spec.seed, self._cursor(spec), key)
+                self._check_absent(spec, self._cursor(spec), key)
                 return False
             return bool(key) and spec.tail is not None and self._long(spec).delete(key)
         except lmdb.Error as error:
@@ -405,7 +450,7 @@ class LmdbWriteTxn(LmdbReadTxn):
                     # A deletion advances the cursor to the next key, which is often deleted too.
                     delete()
                 else:
-                    _check_miss(spec, spec.seed, cursor, key)
+                    self._check_absent(spec, cursor, key)
         except lmdb.Error as error:
             self._abort_and_fail(f"deleting from table {table}", error)
 
@@ -419,8 +464,7 @@ class LmdbWriteTxn(LmdbReadTxn):
     def _commit_raw(self) -> None:
         path = next(iter(self._tables.values())).path
         store_point("store.before_commit", path)
-        with self._time_commit():
-            self.raw.commit()
+        self._publish(self.raw)
         # Report this as a disk failure: StoreFailedError would imply that the commit was rolled
         # back.
         disk_point("store.after_commit", path)
@@ -455,13 +499,14 @@ class LmdbLongTxn(LmdbWriteTxn):
     def __init__(
         self,
         raw: Any,
+        pages: CommitPages,
         tables: dict[str, LmdbTable],
         fail: Fail,
         on_end: Callable[[int], None],
-        time_commit: Callable[[], AbstractContextManager[object]],
+        publish: Callable[[Any], None],
         thread: Executor,
     ) -> None:
-        super().__init__(raw, tables, fail, on_end, time_commit)
+        super().__init__(raw, pages, tables, fail, on_end, publish)
         self._committer = thread
 
     def commit(self) -> None:
@@ -494,16 +539,18 @@ class LmdbLongTxn(LmdbWriteTxn):
 class _Databases:
     """A table's two databases, in the interface that `LongKeys` needs."""
 
-    __slots__ = ("_raw", "_spec", "_tail_cursor")
+    __slots__ = ("_raw", "_spec", "_tail_cursor", "_txn")
 
-    def __init__(self, raw: Any, spec: LmdbTable) -> None:
-        self._raw = raw
+    def __init__(self, txn: LmdbReadTxn, spec: LmdbTable) -> None:
+        self._txn = txn
+        self._raw = txn.raw
         self._spec = spec
-        self._tail_cursor = raw.cursor(spec.tail)
+        self._tail_cursor = txn.raw.cursor(spec.tail)
 
     def get(self, tail: bool, key: bytes) -> bytes | None:
         database, seed = self._choose(tail)
         stored: bytes | None = self._raw.get(key, None, database)
+        self._verify_pages(tail, key, key)
         if stored is None:
             _check_miss(self._spec, seed, self._cursor(tail), key)
             return None
@@ -513,21 +560,24 @@ class _Databases:
 
     def at_or_after(self, tail: bool, key: bytes) -> tuple[bytes, bytes] | None:
         item = _check_around(self._spec, self._choose(tail)[1], self._cursor(tail), key)
+        self._verify_pages(tail, key, None if item is None else item[0])
         return None if item is None else (item[0], item[1][:_PAYLOAD_END])
 
     def records(self, start: bytes, count: int) -> tuple[list[bytes], list[bytes]]:
         cursor = self._tail_cursor
-        self.at_or_after(True, start)
+        _check_around(self._spec, self._spec.tail_seed, cursor, start)
         items = list(islice(cursor.iternext(), count)) if cursor.set_range(start) else []
         for key, stored in items:
             if _extend(self._spec.tail_seed, key + stored) != RESIDUE:
                 _raise_corrupt(self._spec, key)
+        self._verify_pages(True, start, items[-1][0] if len(items) == count else None)
         return [each[0] for each in items], [each[1][:_PAYLOAD_END] for each in items]
 
     def wrap(self, tail: bool, key: bytes | None) -> tuple[bytes, bytes] | None:
         cursor = self._cursor(tail)
         _check_around(self._spec, self._choose(tail)[1], cursor, key or _AFTER_ALL_KEYS)
         found, stored = cursor.item()
+        self._verify_pages(tail, found, key)
         return (found, stored[:_PAYLOAD_END]) if found else None
 
     def put(self, tail: bool, key: bytes, value: bytes) -> None:
@@ -535,14 +585,19 @@ class _Databases:
         stored = append_checksum(seed, key, value)
         # New nodes have the highest IDs, so most of a long key is appended.
         if not tail or not self._raw.put(key, stored, True, True, True, database):
-            self.at_or_after(tail, key)
+            _check_around(self._spec, seed, self._cursor(tail), key)
             self._raw.put(key, stored, db=database)
 
     def delete(self, tail: bool, key: bytes) -> bool:
-        if self._raw.delete(key, b"", self._choose(tail)[0]):
-            return True
-        _check_miss(self._spec, self._choose(tail)[1], self._cursor(tail), key)
-        return False
+        database, seed = self._choose(tail)
+        existed: bool = self._raw.delete(key, b"", database)
+        if not existed:
+            _check_miss(self._spec, seed, self._cursor(tail), key)
+        self._verify_pages(tail, key, key)
+        return existed
+
+    def _verify_pages(self, tail: bool, low: bytes, high: bytes | None) -> None:
+        self._txn.verify_pages(self._spec.tail_name if tail else self._spec.name, low, high)
 
     def _choose(self, tail: bool) -> tuple[Any, int]:
         spec = self._spec
@@ -569,7 +624,8 @@ def _check_around(
 
     A record's checksum cannot reveal records that a search missed. A corrupt key in a leaf or
     branch page misdirects the search, which then ends next to the corrupt record or between two
-    records that do not bracket `key`. Checking both neighbors detects this.
+    records that do not bracket `key`. Checking both neighbors detects this, even where page
+    checksums cannot: in a read-only store, and after the write transaction has moved the record.
 
     The cursor is left at the predecessor, or without a position if there is none.
     """
