@@ -29,12 +29,13 @@ COMPILED = {
     "kvstore/store/storage": "fault_points",
     "kvstore/store/storage/lmdb": "txn checksummed",
     "kvstore/store/storage/wal": "log format index writer",
-    "kvstore/store/statemachine": "apply batch command write_txn prediction handlers "
+    "kvstore/store/statemachine": "apply batch command cost estimates write_txn prediction handlers "
     "change_journal leases machine mvcc results tables txn wire",
     "kvstore/store/statemachine/compaction": "sweep key_sweep dead_ranges overwritten",
     "kvstore/store/statemachine/reads": "folder_cache key_counts range_cache ranges view",
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
-    "kvstore/store/statemachine/znodes": "acls commands paths payloads reads records transaction",
+    "kvstore/store/statemachine/znodes": "acls commands estimates paths payloads reads records "
+    "transaction",
     "kvstore/store/watch": "events hub index",
     "kvstore/store/node": "results applier loop member peer_rpc callbacks stages threads "
     "log_memory",

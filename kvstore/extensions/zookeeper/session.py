@@ -78,6 +78,7 @@ from kvstore.store.statemachine.znodes import (
     Outcome,
     SessionRecord,
     TreeView,
+    WriteEstimator,
     Writes,
     ZnodeError,
     acl_of,
@@ -647,10 +648,14 @@ class Session(Pipeline):
                 self._tree.prefix, self.id, self.epoch, node.wall_ms(), self.identities, operations
             )
         )
+        estimator = WriteEstimator(
+            self._tree.keys, self.identities, node.machine.is_cached, node.kv.peek
+        )
+        estimate = yield from estimator.estimate(operations)
         if not self.closed:
             self._ordering = True
             done = partial(self._applied, writes)
-            node.write(CommandKind.ZNODES, payload, done, self.client.principal)
+            node.write(CommandKind.ZNODES, payload, done, self.client.principal, 0, estimate)
 
     def _applied(
         self, writes: list[Request], result: ApplyResult | None, error: EtcdError | None

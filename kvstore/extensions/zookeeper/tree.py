@@ -77,7 +77,7 @@ class Tree:
         """Called when a session is opened, moves or ends."""
         self.is_watched: Callable[[], bool] = lambda: True
         """Returns whether a client waits for changes, so that a follower must not delay them."""
-        self._keys = Keys(prefix)
+        self.keys = Keys(prefix)
         self._subscribers: list[tuple[Subscriber, Callable[[str], bool]]] = []
         self._enabled = asyncio.Event()
         self._tasks = TaskSet()
@@ -218,7 +218,7 @@ class Tree:
     def _publish(self, changes: Sequence[Change], limit: int) -> bool:
         """Publishes changes, or returns false if more than `limit` have a subscriber."""
         prefix, filters = self.prefix, [each[1] for each in self._subscribers]
-        watched, of_sessions = select_changes(self._keys, changes, filters, limit)
+        watched, of_sessions = select_changes(self.keys, changes, filters, limit)
         if len(watched) > limit:
             return False
         for change in of_sessions:

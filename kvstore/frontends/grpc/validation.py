@@ -27,7 +27,7 @@ from kvstore.errors import (
 )
 from kvstore.frontends.grpc.limits import TXN_CHECK_BATCH_SIZE, TXN_LEVELS_MAX
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.node import Node, simple_puts
+from kvstore.store.node.node import DIRECT_VALUES, Estimate, Node, simple_puts
 
 type Steps[T] = Generator[None, None, T]
 """An incremental check. It yields where the event loop may run, and finally returns or raises
@@ -44,6 +44,7 @@ LEASE_COST_BYTES: Final = 64
 _KEY_OVERHEAD_BYTES: Final = 256
 _SORT_ORDERS: Final = len(rpc_pb2.RangeRequest.SortOrder.keys())
 _SORT_TARGETS: Final = len(rpc_pb2.RangeRequest.SortTarget.keys())
+_BY_VALUE: Final = rpc_pb2.Compare.VALUE
 _KEY: Final = rpc_pb2.RangeRequest.KEY
 _NONE: Final = rpc_pb2.RangeRequest.NONE
 _ASCEND: Final = rpc_pb2.RangeRequest.ASCEND
@@ -146,15 +147,17 @@ class _YieldCounter:
         return True
 
 
-def check_simple_txn(node: Node, request: rpc_pb2.TxnRequest, payload: bytes, max_ops: int) -> bool:
+def check_simple_txn(
+    node: Node, request: rpc_pb2.TxnRequest, payload: bytes, max_ops: int
+) -> Estimate | None:
     """Fast path: validates a transaction, encoded as `payload`, and checks the quota.
 
-    Returns False, without checking anything, unless each branch is one operation that is not a
-    transaction, or only puts of different keys.
+    Returns its cost. Returns None, without checking anything, unless it has a few compares of
+    single keys, and each branch is one operation on a single key or only puts of different keys.
     """
     # Each access to a nested message allocates a wrapper, and iterating over a repeated field ends
     # with an exception. This function avoids both where it can.
-    cost_bytes = 0
+    cost_bytes = values = 0
     ops: list[tuple[str | None, Any]] = []
     for success in (True, False):
         branch = request.success if success else request.failure
@@ -162,30 +165,36 @@ def check_simple_txn(node: Node, request: rpc_pb2.TxnRequest, payload: bytes, ma
         if count > 1:
             puts = simple_puts(payload, success)
             if puts is None or count > max_ops or len({key for key, _, _ in puts}) < count:
-                return False
+                return None
             sizes = [len(key) + len(value) for key, value, _ in puts]
             cost_bytes = max(cost_bytes, count * _KEY_OVERHEAD_BYTES + sum(sizes))
         elif count:
             op = branch[0]
             which = op.WhichOneof("request")
-            if which == "request_txn":
-                return False
-            body: Any = getattr(op, which) if which else None
+            if which is None or which == "request_txn":
+                return None
+            body: Any = getattr(op, which)
+            if body.ignore_value if which == "request_put" else body.range_end:
+                return None
             if which == "request_put":
                 cost_bytes = max(cost_bytes, put_cost(body))
+            values += which == "request_range" or body.prev_kv
             ops.append((which, body))
-    check_quota(node, cost_bytes)
     compares = request.compare
     count = len(compares)
     if count > max_ops or (ops and max_ops < 1):
-        raise TOO_MANY_OPS
+        return None
     if count:
         for compare in compares[:]:
-            if not compare.key:
-                raise EMPTY_KEY
+            if not compare.key or compare.range_end:
+                return None
+            values += compare.target == _BY_VALUE
+    if values > DIRECT_VALUES:
+        return None
+    check_quota(node, cost_bytes)
     for which, body in ops:
         _check_op(which, body)
-    return True
+    return Estimate(cost_bytes, values)
 
 
 def _check_op(which: str | None, body: Any) -> None:

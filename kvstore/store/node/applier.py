@@ -306,7 +306,10 @@ class Applier:
         # it.
         complete = self._batch.apply(APPLY_SLICE_OPERATIONS, self._is_late)
         self._slices += 1
-        if len(self._batch.changes) >= APPLY_BATCH_CHANGES:
+        if (
+            len(self._batch.changes) >= APPLY_BATCH_CHANGES
+            or self._batch.output_bytes >= APPLY_BATCH_BYTES
+        ):
             self._shorten(self._batch)
         if self._slices > PREDICT_AFTER_SLICES:
             if not complete:

@@ -64,13 +64,32 @@ BACKLOG_TIMEOUT_FRACTION = 0.7
 """While too much of the log is uncommitted, a write is rejected after this fraction of its
 timeout."""
 
+MAX_WRITE_WORK_BYTES = 512 * 1024**2
+MAX_WRITE_MEMORY_BYTES = 256 * 1024**2
+MAX_COPIED_BYTES = 64 * 1024**2
+MAX_SKIPPED_RECORDS = 2_000_000
+"""Limits on one write: the work of applying it, its result, the values that it copies, and the
+deleted keys and other versions that its ranges pass (see `kvstore.store.statemachine.cost`)."""
+
+WORK_IN_FLIGHT_BYTES = 128 * 1024**2
+GROWTH_IN_FLIGHT_BYTES = 8 * 1024**2
+"""The work and the growth of the measured writes that are proposed together. A write that needs
+more is proposed alone."""
+
+UNMEASURED_WORK_BYTES = 2 * 1024**3
+"""What the pending writes that were not measured read if each value has the largest size."""
+
+MAX_WRITES_IN_ADMISSION = 10_000
+"""The number of writes that are being measured, or that wait for or hold a reservation."""
+
 PROPOSE_CHUNK_BYTES = 1024**2
 """The size of the groups in which proposals enter Raft, so that a full log rejects only the
 rest."""
 
 APPLY_BATCH_ENTRIES = 1_024
 APPLY_BATCH_BYTES = 8 * 1024**2
-"""Limits on the entries applied in one store transaction."""
+"""Limits on the entries applied in one store transaction. A batch also ends once what it has
+written and its results reach this size."""
 APPLY_BATCH_CHANGES = 1_024
 """A batch ends after a slice with this many changes. With that slice and one more entry, it stays
 within OBSERVED_CHANGES_MAX, so that many small requests make no subscriber reload."""

@@ -75,6 +75,7 @@ _INTERNAL_KINDS: Final = frozenset(
         CommandKind.BATCH,
         CommandKind.RESERVE_BATCH,
         CommandKind.MEMBER_ATTRIBUTES,
+        CommandKind.METERED,
     )
 )
 _READY_ROUNDS: Final = 8
@@ -203,6 +204,11 @@ class MemberCore:
         return self.role is Role.LEADER
 
     @property
+    def is_stopped(self) -> bool:
+        """Whether `close` has been called."""
+        return self._stopped
+
+    @property
     def has_work(self) -> bool:
         """Whether `turn` has work to do."""
         return (
@@ -219,9 +225,10 @@ class MemberCore:
         done: Done[ApplyResult],
         principal: Principal | None = None,
         term: int = 0,
+        growth_bytes: int = 0,
     ) -> None:
         """Replicates a command on behalf of `principal`, and calls `done` once it is applied
-        locally."""
+        locally. `growth_bytes` is what it adds to the store, if that is more than its size."""
         # Internal commands have their own limits, and must not fail on the client request limit.
         is_request = kind not in _INTERNAL_KINDS and principal is not MEMBER
         if not self._admits(len(payload) if is_request else 0, done):
@@ -236,7 +243,7 @@ class MemberCore:
             data = encode_as(principal.packed, kind, request_id, payload)
         if self.recorder is not None:
             done = self.recorder.write(data, done)
-        self.proposals.wait(request_id, done, self.clock(), len(payload)).term = term
+        self.proposals.wait(request_id, done, self.clock(), len(payload), growth_bytes).term = term
         self.proposals.enqueue(request_id, data)
 
     def _write_as_leader(self, kind: int, payload: bytes, done: Done[ApplyResult]) -> None:

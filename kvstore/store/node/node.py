@@ -27,18 +27,21 @@ from kvstore.store.node.results import encode_header
 from kvstore.store.node.status import StatusReports
 from kvstore.store.node.transport import PeerNetwork
 from kvstore.store.node.users import Users
+from kvstore.store.node.writes.admission import WriteAdmission
 from kvstore.store.statemachine import ApplyResult, Principal, StateMachine
 from kvstore.store.statemachine.command import CommandKind
+from kvstore.store.statemachine.estimates import DIRECT_VALUES, Estimate
 from kvstore.store.statemachine.leases import with_final_ttl
 from kvstore.store.statemachine.wire import simple_puts
 
-__all__ = ("CommandKind", "Node", "simple_puts")
+__all__ = ("DIRECT_VALUES", "CommandKind", "Estimate", "Node", "simple_puts")
 
 
 class Node:
     """A cluster member. It can be started only once, and `start` creates its parts:
 
         kv           reads, batches, watches and subscriptions
+        admission    the reservations of expensive writes
         leases       lease IDs, keep-alives and TTLs
         renewals     renewals that need a permission check, or wait on this member
         cluster      the members, changes to them, and handlers of peer RPCs
@@ -110,6 +113,9 @@ class Node:
         self.maintenance: Maintenance = Maintenance(
             self, runtime, self.cluster.propagation, self.restored, protection
         )
+        self.admission: WriteAdmission = WriteAdmission(
+            self, runtime, self.maintenance.quota, self.maintenance.features
+        )
         self.kv: KeyValues = KeyValues(self, runtime, self.users, self.maintenance.over_quota)
         self.status = StatusReports(self, runtime, self.kv.range)
         try:
@@ -135,6 +141,7 @@ class Node:
         assert stop_reason is not None
         clean = not stop_reason.done() or not stop_reason.result().fatal
         self.renewals.close()
+        await self.admission.close()
         await self.maintenance.stop()
         await self._runtime.stop(clean=clean)
         if not stop_reason.done():
@@ -203,12 +210,14 @@ class Node:
         done: Done[ApplyResult],
         principal: Principal | None = None,
         term: int = 0,
+        estimate: Estimate | None = None,
     ) -> None:
         """Replicates a command, and passes its Result or error to `done`.
 
         `principal` is the requesting principal. None means an anonymous client, which has almost no
         permissions once authentication is enabled. With a `term`, the command becomes an entry of
-        that term or fails with PROPOSAL_DROPPED.
+        that term or fails with PROPOSAL_DROPPED. A caller that has decoded the command can
+        pass an `estimate` of its cost; otherwise, `admission` determines it.
         """
         runtime = self._runtime
         if runtime.disk_monitor.write_error is not None:
@@ -218,8 +227,7 @@ class Node:
             payload = self.maintenance.hashes.compaction(payload)
         elif kind == CommandKind.LEASE_GRANT:
             payload = with_final_ttl(payload, self.machine.config.min_lease_ttl_s)
-        runtime.core.write(kind, payload, done, principal, term)
-        runtime.loop.wrote()
+        self.admission.write(kind, payload, done, principal, term, estimate)
 
     async def write_async(
         self, kind: int, payload: bytes, principal: Principal | None = None

@@ -67,6 +67,7 @@ class ApplyBatch:
         "_owner",
         "_pending",
         "_request_id",
+        "_result_bytes",
         "_waiting",
         "changes",
         "granted",
@@ -89,6 +90,7 @@ class ApplyBatch:
         self._owner = owner
         self._job: Job[bytes] | None = None
         self._request_id = 0
+        self._result_bytes = 0
         self.results: list[ApplyResult] = []
         """One result per entry, in order."""
         self.changes: list[Change] = pending.changes
@@ -105,6 +107,11 @@ class ApplyBatch:
     def overflowed(self) -> bool:
         """Whether there were too many events to list, so that watchers must read the history."""
         return self._pending.overflowed
+
+    @property
+    def output_bytes(self) -> int:
+        """The size of the pairs and the results so far, which stay in memory until the commit."""
+        return self._pending.written_bytes + self._result_bytes
 
     @property
     def certain_revision(self) -> tuple[int, int] | None:
@@ -199,6 +206,7 @@ class ApplyBatch:
             max_ops = 0 if len(results) % 4 == 3 and is_late() else max_ops - pending.sub
             pending.finish_entry(entry.index, entry.term)
             results.append(result)
+            self._result_bytes += len(result.body)
         return not (is_large or pending.index_passed_keys())
 
     def _open(self, entry: Entry) -> ApplyResult | None:

@@ -50,6 +50,9 @@ class CommandKind(IntEnum):
     """See `incarnation.join_payload`. Requires the feature `INCARNATIONS`."""
     ALLOW_SESSIONS = 16
     """Ends the delay of sessions after a restore. Requires the feature `INCARNATIONS`."""
+    METERED = 17
+    """Another command together with a limit on its cost (see `cost.metered_payload`). Requires the
+    feature `METERED_WRITES`."""
     AS_USER = 20
     """Another command together with its principal (see `encode_as`)."""
     AUTH_CHANGE = 21

@@ -51,6 +51,9 @@ command."""
 LOCK_DELAYS: Final = "lock-delays"
 """Revoking the lease of a Consul session stores the delays of its locks (`leases.revoke`)."""
 
+METERED_WRITES: Final = "metered-writes"
+"""The METERED command, which limits what a write may cost when it is applied."""
+
 PRIVATE_DATA: Final = "private-data"
 """`AuthChange.PROTECT`: ZooKeeper's prefixes, and the key that encrypts the secrets of checks."""
 
@@ -85,6 +88,7 @@ KNOWN: Final[dict[str, str]] = {
     CLOCK_CORRECTION: "1.1.0",
     INCARNATIONS: "2.0.0",
     PRIVATE_DATA: "2.0.0",
+    METERED_WRITES: "2.0.0",
 }
 """Each feature and the first version that supports it. Features are never removed."""
 
@@ -107,7 +111,7 @@ BASELINE: Final = frozenset(
 )
 """The features of `OLDEST_PEER`, which every member therefore supports."""
 
-ON_DEMAND: Final = BASELINE | {INCARNATIONS, PRIVATE_DATA}
+ON_DEMAND: Final = BASELINE | {INCARNATIONS, METERED_WRITES, PRIVATE_DATA}
 """The features that the leader does not enable automatically."""
 
 

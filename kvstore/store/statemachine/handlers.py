@@ -22,7 +22,7 @@ from kvstore.pb.rpc_pb2 import (
     PutRequest,
     TxnRequest,
 )
-from kvstore.store.statemachine import alarms, batch, features, leases, membership, txn
+from kvstore.store.statemachine import alarms, batch, cost, features, leases, membership, txn
 from kvstore.store.statemachine.auth import apply_check, checks
 from kvstore.store.statemachine.auth.permissions import UserPermissions
 from kvstore.store.statemachine.change_journal import ChangeCause
@@ -82,6 +82,21 @@ def _checked_txn(
 ) -> Job[bytes]:
     yield from checks.check_txn(permissions, pending.txn, request)
     outcome = txn.write_txn(pending, request, payload)
+    if isinstance(outcome, bytes):
+        return outcome
+    return (yield from outcome)
+
+
+def _metered(pending: PendingState, payload: bytes) -> Job[bytes]:
+    allowance, kind, command = cost.read_metered(payload)
+    rejection = alarms.alarm_error(pending.state.alarms, kind)
+    if rejection is not None:
+        raise rejection
+    meter = cost.CostMeter(pending.reader(), allowance)
+    yield from meter.measure(cost.as_txn(kind, command))
+    if meter.is_exceeded:
+        raise cost.ALLOWANCE_EXCEEDED
+    outcome = HANDLERS[kind](pending, command)
     if isinstance(outcome, bytes):
         return outcome
     return (yield from outcome)
@@ -302,6 +317,7 @@ HANDLERS: Final[dict[int, Handler]] = {
     CommandKind.PUT: _put,
     CommandKind.DELETE_RANGE: _delete_range,
     CommandKind.TXN: _txn,
+    CommandKind.METERED: _metered,
     CommandKind.COMPACT: _compact,
     CommandKind.RAISE_REVISION: _raise_revision,
     CommandKind.JOIN_INCARNATION: _join_incarnation,

@@ -27,9 +27,9 @@ from kvstore.store.statemachine.limits import (
     SLICE_OPERATIONS,
     SLICE_VALUES,
 )
-from kvstore.store.statemachine.mvcc import fetch, newest, stored
-from kvstore.store.statemachine.reads.ranges import RangeReader, select
-from kvstore.store.statemachine.tables import Version, range_bounds, read_version
+from kvstore.store.statemachine.mvcc import fetch, newest, stored, walk
+from kvstore.store.statemachine.reads.ranges import RangeReader
+from kvstore.store.statemachine.tables import Version, floor_of, range_bounds, read_version
 from kvstore.store.statemachine.wire import simple_puts
 from kvstore.store.statemachine.write_txn import ABSENT, PendingState
 
@@ -134,19 +134,23 @@ def _holds(reader: RangeReader, compare: Compare, context: _TxnContext) -> Job[b
             return _absent_holds(compare)
         value = _value(context.charge([stored(txn, version)])[0]) if by_value else b""
         return _version_holds(compare, version, value)
-    found, _ = yield from select(txn, range_bounds(compare.key, compare.range_end), revision, None)
-    if not found:
-        return _absent_holds(compare)
-    at = 0
-    while batch := found[at : at + SLICE_VALUES]:
-        if at:
+    position: bytes | None
+    position, stop = range_bounds(compare.key, compare.range_end)
+    floor, is_empty = floor_of(revision), True
+    while position is not None:
+        found, position = walk(txn, position, stop, floor=floor, want=None, records=SLICE_VALUES)
+        is_empty = is_empty and not found
+        while found:
+            pairs = context.charge(fetch(txn, found)) if by_value else [b""] * len(found)
+            for item, kv in zip(found, pairs, strict=False):
+                if not _version_holds(compare, read_version(*item), kv and _value(kv)):
+                    return False
+            found = found[len(pairs) :]
+            if found:
+                yield
+        if position is not None:
             yield
-        pairs = context.charge(fetch(txn, batch)) if by_value else [b""] * len(batch)
-        for item, kv in zip(batch, pairs, strict=False):
-            if not _version_holds(compare, read_version(*item), kv and _value(kv)):
-                return False
-        at += len(pairs)
-    return True
+    return _absent_holds(compare) if is_empty else True
 
 
 def _value(kv: bytes) -> bytes:

@@ -133,6 +133,7 @@ class PendingState:
         "sub",
         "term",
         "txn",
+        "written_bytes",
     )
 
     def __init__(
@@ -188,6 +189,8 @@ class PendingState:
         lease."""
         self.keys_change = 0
         """The number of keys created minus the number deleted."""
+        self.written_bytes = 0
+        """The size of the pairs that were put."""
 
         # Leases and the journal.
         self._committed_leases = leases
@@ -316,6 +319,7 @@ class PendingState:
         txn = self.txn
         at = revision_key(main, sub)
         self.puts += 1
+        self.written_bytes += len(kv)
         txn.put(REVISIONS, at, kv)
         written = Version(at, create, version, lease, ordered + stamp_of(at))
         txn.put(KEYS, written.record_key, version_record(create, version, lease), successor)

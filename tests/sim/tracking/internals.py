@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from kvstore.store.statemachine import StateMachine, StateView
 from kvstore.store.statemachine.auth.principal import Principal, split, unpack
 from kvstore.store.statemachine.command import Command, CommandKind, decode
+from kvstore.store.statemachine.cost import read_metered
 from kvstore.store.statemachine.meta import save_state
 from kvstore.store.statemachine.reads.range_cache import RangeCache
 from kvstore.store.statemachine.reads.ranges import CountCache
@@ -58,12 +59,21 @@ __all__ = (
 
 
 def command_in(entry: Entry) -> tuple[Command | None, Principal | None]:
-    """Returns an entry's command, and its principal if the entry has one."""
+    """Returns an entry's command, and its principal if the entry has one.
+
+    An allowance is dropped. The workloads' data is so small that no command may exceed it.
+    """
     command = decode(entry.data) if entry.kind == EntryKind.NORMAL else None
-    if command is None or command.kind != CommandKind.AS_USER:
-        return command, None
-    kind, principal, payload = split(command.payload)
-    return Command(kind, command.request_id, payload), unpack(principal)
+    if command is None:
+        return None, None
+    kind, request_id, payload = command
+    principal = None
+    if kind == CommandKind.AS_USER:
+        kind, packed, payload = split(payload)
+        principal = unpack(packed)
+    if kind == CommandKind.METERED:
+        _, kind, payload = read_metered(payload)
+    return Command(kind, request_id, payload), principal
 
 
 def is_up(p: Process) -> bool:

@@ -16,7 +16,7 @@ from kvstore.frontends.grpc.services.range_stream import range_stream
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import Done, awaited
 from kvstore.store.node.limits import LARGE_RESPONSE_BYTES
-from kvstore.store.node.node import CommandKind, Node
+from kvstore.store.node.node import CommandKind, Estimate, Node
 from kvstore.store.node.results import Response
 
 _SERVICE = "/etcdserverpb.KV/"
@@ -74,17 +74,20 @@ class KVService:
         request = validation.parse_txn(call.payload)
         if len(call.payload) > limits.TXN_INLINE_BYTES:
             return self._large_txn(call, request)
-        if not validation.check_simple_txn(self._node, request, call.payload, self._max_txn_ops):
+        estimate = validation.check_simple_txn(self._node, request, call.payload, self._max_txn_ops)
+        if estimate is None:
             for _ in self._check_txn(request):
                 pass
-        self._run_txn(call, request, reply_callback(call, self._node.header))
+        self._run_txn(call, request, estimate, reply_callback(call, self._node.header))
         return None
 
     async def _large_txn(self, call: Call, request: rpc_pb2.TxnRequest) -> bytes:
         """Runs a large transaction, yielding to the event loop during validation."""
         full, payload = False, call.payload
+        estimate: Estimate | None = None
         try:
-            if not validation.check_simple_txn(self._node, request, payload, self._max_txn_ops):
+            estimate = validation.check_simple_txn(self._node, request, payload, self._max_txn_ops)
+            if estimate is None:
                 for _ in self._check_txn(request):
                     await asyncio.sleep(0)
         except EtcdError as error:
@@ -93,7 +96,7 @@ class KVService:
                 raise
         if full:
             return await raise_no_space(self._node)
-        result: Response = await awaited(lambda done: self._run_txn(call, request, done))
+        result: Response = await awaited(lambda done: self._run_txn(call, request, estimate, done))
         parts = self._node.header(result.revision), result.body
         is_large = len(result.body) >= LARGE_RESPONSE_BYTES
         return await asyncio.to_thread(b"".join, parts) if is_large else b"".join(parts)
@@ -103,12 +106,18 @@ class KVService:
         validation.check_quota(self._node, cost_bytes)
         yield from validation.check_txn(request, self._max_txn_ops)
 
-    def _run_txn(self, call: Call, request: rpc_pb2.TxnRequest, done: Done[Response]) -> None:
+    def _run_txn(
+        self,
+        call: Call,
+        request: rpc_pb2.TxnRequest,
+        estimate: Estimate | None,
+        done: Done[Response],
+    ) -> None:
         if validation.is_read_only(request):
             self._node.kv.read_txn(request, validation.is_serializable(request), done, call)
         else:
             validation.check_size(call.payload, self._max_request_bytes)
-            self._node.write(CommandKind.TXN, call.payload, done, call.principal)
+            self._node.write(CommandKind.TXN, call.payload, done, call.principal, 0, estimate)
 
     def compact(self, call: Call) -> None:
         """Compacts the history. The revision is validated at apply time.

@@ -42,7 +42,7 @@ _MASK_16: Final = (1 << 16) - 1
 _MASK_48: Final = (1 << 48) - 1
 UNLIMITED_WINDOW_BYTES: Final = 1 << 60
 _WRITE_OVERHEAD_BYTES: Final = 2048
-"""What a write costs in addition to its size: a value can leave half a page unused."""
+"""What a write costs in addition to its data: a value can leave half a page unused."""
 _UNTHROTTLED_BYTES: Final = 256 * 1024
 """The cost of the pending writes up to which the window is not consulted."""
 _ALARM: Final = bytes((CommandKind.ALARM,))
@@ -74,14 +74,19 @@ class RequestIds:
 class Pending:
     """A write that is waiting to be applied."""
 
-    __slots__ = ("done", "size_bytes", "started", "term")
+    __slots__ = ("cost_bytes", "done", "is_proposed", "size_bytes", "started", "term")
 
-    def __init__(self, done: Done[ApplyResult], started: float, size_bytes: int) -> None:
+    def __init__(
+        self, done: Done[ApplyResult], started: float, size_bytes: int, cost_bytes: int
+    ) -> None:
         self.done = done
         self.started = started
         """The clock time at which the write arrived."""
         self.size_bytes = size_bytes
         """The size of the request, which the client's RPC may keep in memory while it waits."""
+        self.cost_bytes = cost_bytes
+        """How much the store may grow when the write is applied."""
+        self.is_proposed = False
         self.term = 0
         """The only term in which the write may be proposed, or 0 for any."""
 
@@ -107,6 +112,9 @@ class Proposals:
         self._timeout_s = timeout_s
         self._pending: dict[int, Pending] = {}
         self._pending_bytes = 0
+        self._pending_cost_bytes = 0
+        self._proposed_cost_bytes = 0
+        """The total `cost_bytes` of the pending writes, and of those that are proposed."""
         self._queue: list[tuple[int, bytes]] = []
         self._queued_bytes = 0
         self._proposed: deque[_Proposed] = deque()
@@ -148,22 +156,28 @@ class Proposals:
         )
 
     def _window_left_bytes(self) -> int:
-        pending_cost = self._pending_bytes + _WRITE_OVERHEAD_BYTES * len(self._pending)
-        if pending_cost <= _UNTHROTTLED_BYTES:
+        if self._pending_cost_bytes <= _UNTHROTTLED_BYTES:
             return UNLIMITED_WINDOW_BYTES
-        queued_cost = self._queued_bytes + _WRITE_OVERHEAD_BYTES * len(self._queue)
-        return self.window_bytes() - (pending_cost - queued_cost)
+        return self.window_bytes() - self._proposed_cost_bytes
 
     def new_id(self) -> int:
         """Returns a request ID for a new entry."""
         return self._ids.next()
 
     def wait(
-        self, request_id: int, done: Done[ApplyResult], now: float, size_bytes: int = 0
+        self,
+        request_id: int,
+        done: Done[ApplyResult],
+        now: float,
+        size_bytes: int = 0,
+        growth_bytes: int = 0,
     ) -> Pending:
-        """Registers the callback for a request's result."""
-        pending = self._pending[request_id] = Pending(done, now, size_bytes)
+        """Registers the callback for a request's result. `growth_bytes` is what the request adds
+        to the store, if that is more than its size."""
+        cost_bytes = max(size_bytes, growth_bytes) + _WRITE_OVERHEAD_BYTES
+        pending = self._pending[request_id] = Pending(done, now, size_bytes, cost_bytes)
         self._pending_bytes += size_bytes
+        self._pending_cost_bytes += cost_bytes
         return pending
 
     def enqueue(self, request_id: int, data: bytes) -> None:
@@ -177,10 +191,14 @@ class Proposals:
         size = 0
         count = 0
         left_bytes = self._window_left_bytes()
-        for _, data in queue:
+        for request_id, data in queue:
             if count and (size + len(data) > PROPOSE_CHUNK_BYTES or left_bytes <= 0):
                 break
-            left_bytes -= len(data) + _WRITE_OVERHEAD_BYTES
+            pending = self._pending.get(request_id)
+            if pending is not None:
+                pending.is_proposed = True
+                self._proposed_cost_bytes += pending.cost_bytes
+                left_bytes -= pending.cost_bytes
             size += len(data)
             count += 1
         if count == len(queue):
@@ -205,7 +223,12 @@ class Proposals:
     def put_back(self, chunk: list[tuple[int, bytes]]) -> None:
         """Returns a chunk that could not be proposed to the head of the queue."""
         self._queue = chunk + self._queue
-        self._queued_bytes += sum(len(data) for _, data in chunk)
+        for request_id, data in chunk:
+            self._queued_bytes += len(data)
+            pending = self._pending.get(request_id)
+            if pending is not None and pending.is_proposed:
+                pending.is_proposed = False
+                self._proposed_cost_bytes -= pending.cost_bytes
 
     def proposed(self, chunk: list[tuple[int, bytes]], term: int) -> None:
         """Records that Raft accepted a chunk in `term`. Retention has the same limit as the
@@ -260,6 +283,9 @@ class Proposals:
         """Like `settle`, for a write that is known to be pending."""
         pending = self._pending.pop(request_id)
         self._pending_bytes -= pending.size_bytes
+        self._pending_cost_bytes -= pending.cost_bytes
+        if pending.is_proposed:
+            self._proposed_cost_bytes -= pending.cost_bytes
         return pending
 
     def expired(self, now: float) -> list[Pending]:
@@ -298,7 +324,7 @@ class Proposals:
         """Removes and returns all pending writes, for shutdown."""
         writes = list(self._pending.values())
         self._pending.clear()
-        self._pending_bytes = 0
+        self._pending_bytes = self._pending_cost_bytes = self._proposed_cost_bytes = 0
         self._queue = []
         self._queued_bytes = 0
         self.discard_proposed()

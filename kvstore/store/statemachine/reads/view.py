@@ -30,6 +30,7 @@ from kvstore.store.statemachine.change_journal import (
     journal_search,
 )
 from kvstore.store.statemachine.compaction.dead_ranges import DeadRanges
+from kvstore.store.statemachine.cost import Cost, CostMeter
 from kvstore.store.statemachine.hashing import (
     ChunkHash,
     HashResult,
@@ -166,6 +167,16 @@ class StateView:
         floor, keys, records = floor_of(self.revision), SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
         found, resume = walk(self._txn, start, stop, floor=floor, want=keys, records=records)
         return resume is None and len(fetch(self._txn, found)) == len(found)
+
+    def is_short_range(self, key: bytes, range_end: bytes) -> bool:
+        """Like `is_small_range`, whatever the size of the values."""
+        start, stop = range_bounds(key, range_end)
+        floor, keys, records = floor_of(self.revision), SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
+        return walk(self._txn, start, stop, floor=floor, want=keys, records=records).resume is None
+
+    def cost_meter(self, limit: Cost, max_skipped: int | None) -> CostMeter:
+        """Returns a meter for what a write would cost in this state."""
+        return CostMeter(self._reader, limit, max_skipped)
 
     def index_deleted_keys(self, dead: DeadRanges) -> bool:
         """See `StateMachine.index_deleted_keys`."""

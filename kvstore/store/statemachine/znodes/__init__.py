@@ -1,6 +1,7 @@
 """ZooKeeper's tree of nodes, stored as keys under a prefix and changed by the ZNODES command."""
 
 from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX, GATED_SCHEMES, permits, resolved
+from kvstore.store.statemachine.znodes.estimates import WriteEstimator
 from kvstore.store.statemachine.znodes.paths import (
     Keys,
     decoded_path,
@@ -125,6 +126,7 @@ __all__ = (
     "NodeRecord",
     "PERSISTENT",
     "TTL",
+    "WriteEstimator",
     "Writes",
     "acl_of",
     "counters_value",

@@ -12,6 +12,7 @@ from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.frontends.grpc import validation
 from kvstore.pb import rpc_pb2
+from kvstore.store.statemachine.estimates import CostClass, classify
 from kvstore.store.statemachine.jobs import run
 from tests.support.sizes import sized
 from tests.unit.frontends.grpc.client import created, op_delete, op_put, op_range, op_txn
@@ -93,7 +94,8 @@ def outcome(request: rpc_pb2.TxnRequest, room_bytes: int, max_ops: int, *, plain
     node: Any = FakeNode(room_bytes)
     try:
         if plain:
-            return validation.check_simple_txn(node, request, request.SerializeToString(), max_ops)
+            payload = request.SerializeToString()
+            return validation.check_simple_txn(node, request, payload, max_ops) is not None
         validation.check_quota(node, run(validation.txn_cost(request)))
         run(validation.check_txn(request, max_ops))
     except EtcdError as error:
@@ -113,14 +115,36 @@ def test_fast_path_agrees_with_general_validation() -> None:
             result = outcome(request, room_bytes, max_ops, plain=True)
             if max(len(success), len(failure)) > max(max_ops, 1):
                 assert result is False
+            if result is False:
                 continue
             assert result == outcome(request, room_bytes, max_ops, plain=False), request
             found.add(result)
-    assert len(found) == 7, "success and every error except duplicate key"
+    assert found == {True, errors.NO_SPACE, errors.EMPTY_KEY, errors.INVALID_SORT_OPTION}
     for last in (op_put(A), op_put(b""), op_put(B, b"v", ignore_value=True), op_delete(A)):
         assert outcome(rpc_pb2.TxnRequest(failure=[op_put(A), last]), 0, 9, plain=True) is False
     nested = rpc_pb2.TxnRequest(failure=[op_txn([], [op_put(b"")])])
     assert outcome(nested, 0, 0, plain=True) is False
+
+
+def test_fast_path_estimates_only_what_needs_no_measuring() -> None:
+    operations = [op_put(A, b"1"), op_put(A, prev_kv=True), op_put(A, ignore_value=True)]
+    operations += [op_range(A), op_range(A, range_end=B), op_delete(A), op_delete(A, B)]
+    operations.append(rpc_pb2.RequestOp(request_delete_range={"key": A, "prev_kv": True}))
+    by_value = rpc_pb2.Compare(key=A, target=rpc_pb2.Compare.VALUE)
+    lists = [[], *([op] for op in operations), [op_put(A), op_put(B, b"22")]]
+    compares = [[], [created(A, 0)], [by_value] * 15, [rpc_pb2.Compare(key=A, range_end=B)]]
+    estimated = 0
+    for success, failure, compare in itertools.product(lists, lists, compares):
+        request = rpc_pb2.TxnRequest(compare=compare, success=success, failure=failure)
+        payload = request.SerializeToString()
+        estimate = validation.check_simple_txn(FakeNode(10**9), request, payload, 128)
+        if estimate is not None:
+            estimated += 1
+            general = classify(request)
+            assert general.cost_class is CostClass.DIRECT, request
+            assert general.estimate.values == estimate.values
+            assert estimate.growth_bytes == run(validation.txn_cost(request))
+    assert estimated == 138
 
 
 def test_fast_path_counts_the_cost_of_all_puts() -> None:

@@ -1,0 +1,107 @@
+"""What the cost of a write can be, as far as that follows from the request alone (see `cost`).
+
+Only a proposer uses these rules, so they may change.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, RangeRequest, TxnRequest
+from kvstore.store.statemachine.cost import overlapping_deletes
+from kvstore.store.statemachine.quota import put_cost
+
+DIRECT_VALUES: Final = 16
+_LOCAL_VALUES: Final = 128
+_LOCAL_RANGES: Final = 2
+_CLASSIFIED_OPERATIONS: Final = 1024
+"""The limits of the cost classes. A lock may read one range in both branches."""
+
+
+class Estimate(NamedTuple):
+    """An upper bound on the cost of a write."""
+
+    growth_bytes: int
+    """What it adds to the store."""
+    values: int = 0
+    """The number of stored values of unknown size that it reads, at most DIRECT_VALUES."""
+    work_bytes: int = 0
+    """The size of any other stored values that it reads."""
+
+
+class CostClass(Enum):
+    """How far the cost of a request depends on the state."""
+
+    DIRECT = auto()
+    """It reads only a few values."""
+    LOCAL = auto()
+    """It scans a range or reads many values, but only for a limited result. Only the member that
+    responds does that."""
+    OPEN = auto()
+    """Anything else."""
+
+
+class Classification(NamedTuple):
+    """The cost class of a request, and its cost apart from the scans of `ranges`."""
+
+    cost_class: CostClass
+    estimate: Estimate | None
+    """None if the request must be measured, whatever its ranges contain."""
+    ranges: list[RangeRequest]
+
+
+_OPEN: Final = Classification(CostClass.OPEN, None, [])
+
+
+def classify(request: TxnRequest) -> Classification:
+    """Returns the cost class of a transaction, without reading the state."""
+    compares, success, failure = request.compare, request.success, request.failure
+    if len(compares) + len(success) + len(failure) > _CLASSIFIED_OPERATIONS:
+        return _OPEN
+    compared_values = 0
+    # Slices are faster to iterate, because protobuf ends an iteration by raising IndexError.
+    for compare in compares[:]:
+        if compare.range_end:
+            return _OPEN
+        compared_values += compare.target == Compare.VALUE
+
+    values = growth_bytes = 0
+    ranges: list[RangeRequest] = []
+    deletes: list[DeleteRangeRequest] = []
+    for operation in success[:] + failure[:]:
+        kind = operation.WhichOneof("request")
+        if kind == "request_put":
+            put = operation.request_put
+            if put.ignore_value:
+                return _OPEN
+            values += put.prev_kv
+            growth_bytes += put_cost(put)
+        elif kind == "request_range":
+            read = operation.request_range
+            if not read.range_end:
+                values += 1
+            elif read.sort_target == RangeRequest.VALUE or not (read.limit > 0 or read.count_only):
+                return _OPEN
+            else:
+                values += max(read.limit, 0)
+                ranges.append(read)
+        elif kind == "request_delete_range":
+            delete = operation.request_delete_range
+            if not delete.range_end:
+                values += delete.prev_kv
+            elif delete.prev_kv:
+                return _OPEN
+            else:
+                deletes.append(delete)
+        elif kind == "request_txn":
+            return _OPEN
+
+    if compared_values > DIRECT_VALUES or values > _LOCAL_VALUES or len(ranges) > _LOCAL_RANGES:
+        return _OPEN
+    if overlapping_deletes(deletes):
+        return _OPEN
+    if compared_values + values > DIRECT_VALUES:
+        return Classification(CostClass.LOCAL, None, ranges)
+    estimate = Estimate(growth_bytes, compared_values + values)
+    return Classification(CostClass.LOCAL if ranges else CostClass.DIRECT, estimate, ranges)
