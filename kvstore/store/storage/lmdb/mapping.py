@@ -1,7 +1,7 @@
 """Gives access to the memory in which LMDB has mapped a store.
 
 A second mapping would count every page twice in the process's resident size, and would have to be
-renewed as the file grows. A system call for each page would cost five times as much as its checksum.
+renewed as the file grows. A system call for each page would cost much more than its checksum.
 """
 
 from __future__ import annotations
