@@ -120,7 +120,8 @@ async def run(
     # Shut down, with a timeout.
     try:
         async with asyncio.timeout(STOP_LIMIT_S):
-            await server.stop(grace_s=0.0 if code is ExitCode.DISK_FAILED else CALL_GRACE_S)
+            has_bad_data = code in (ExitCode.DISK_FAILED, ExitCode.CORRUPT)
+            await server.stop(grace_s=0.0 if has_bad_data else CALL_GRACE_S)
     except TimeoutError:
         _LOG.error("graceful shutdown timed out after %g s", STOP_LIMIT_S)
         code = code or (ExitCode.DISK_FAILED if server.is_closing_files else ExitCode.FAILED)

@@ -125,6 +125,7 @@ def report_stop(reason: StopReason | None) -> ExitCode:
         StopKind.DIVERGED: ExitCode.OTHER_CLUSTER,
         StopKind.STORE: ExitCode.CORRUPT,
         StopKind.LOG: ExitCode.CORRUPT,
+        StopKind.OUTVOTED: ExitCode.CORRUPT,
         StopKind.OUTDATED: ExitCode.DATA_DIR,
         StopKind.UNPROTECTED: ExitCode.USAGE,
         StopKind.BUG: ExitCode.FAILED,

@@ -168,6 +168,9 @@ async def check_corruption(node: Node) -> None:
     """Aborts the startup if this member's data differs from that of its peers."""
     differing = await node.maintenance.corruption_checker.differing()
     if differing:
+        await node.maintenance.corruption_checker.resolve()
+        if node.stopped:  # A majority has outvoted this member, and the next start repairs it.
+            raise ServerStopError(ExitCode.CORRUPT, (await node.wait_stopped()).message)
         raise ServerStopError(
             ExitCode.CORRUPT,
             "InitialCorruptCheck failed: this member's data differs from that of "

@@ -49,6 +49,8 @@ class StopKind(Enum):
     STORE = "store"
     LOG = "log"
     """The leader has shown that the log has lost entries."""
+    OUTVOTED = "outvoted"
+    """The state differs from that of a majority of the voters."""
     OUTDATED = "outdated"
     """The cluster uses a feature that this version does not support."""
     DIVERGED = "diverged"

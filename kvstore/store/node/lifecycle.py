@@ -130,6 +130,9 @@ class MemberRuntime:
         self._leaving: dict[int, Member] = {}
         self._durable_members: Mapping[int, Member] = {}
         self._stopped = False
+        self._discarded_because = ""
+        self.muted_peers: set[int] = set()
+        """The peers whose Raft messages are dropped instead of sent."""
         self.is_closing_files = False
         """Whether `stop` is waiting for the last writes and syncs, or was canceled meanwhile."""
         self._notify_members_changed: Callable[[], None] = lambda: None
@@ -339,7 +342,16 @@ class MemberRuntime:
         await self.copies.close()
         await self.response_worker.close()
 
+    def discard_state(self, reason: StopReason) -> None:
+        """Stops serving at once. `stop` then leaves the files for a repair from peers."""
+        self._discarded_because = reason.message
+        self._fail(reason)
+        self.core.close()
+
     def _close_files(self, clean: bool) -> None:
+        if self._discarded_because:
+            self.opened.files.set_state_aside(self._discarded_because)
+            self.opened.wal.mark_incomplete(self.core.raft.term)
         self.opened.wal.close()
         self.opened.files.close(clean=clean)
 
@@ -419,7 +431,8 @@ class MemberRuntime:
 
     def send(self, peer_id: int, messages: list[Message]) -> None:
         """Sends messages to a peer. They may be dropped."""
-        self.peers.send(peer_id, messages)
+        if peer_id not in self.muted_peers:
+            self.peers.send(peer_id, messages)
 
     def send_snapshot(self, peer_id: int) -> None:
         """Sends a snapshot to a peer, creating one if necessary."""

@@ -201,6 +201,8 @@ PROPAGATION_POLL_S = 0.02
 CONF_CHANGE_RETRY_S = 0.05
 """The delay before retrying a membership change that Raft rejected temporarily."""
 
+CORRUPT_ALARM_CHECK_S = 1.0
+"""The interval at which a member looks for a CORRUPT alarm that a repair could clear."""
 CORRUPTION_CHECK_DELAY_S = 0.2
 """The delay between chunks of the corruption check. Each chunk makes every member flush its held
 entries."""

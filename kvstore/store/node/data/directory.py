@@ -347,6 +347,8 @@ class MemberFiles:
                 raise StoreCorruptError(
                     self._layout.store, "its directory", "it is missing"
                 ) from None
+        if self._store is not None:
+            self._store.verify_pages()
 
     def crashes(self) -> int:
         """Returns the number of crashes by a fatal signal since the last `forget_crashes`."""
@@ -426,6 +428,14 @@ class MemberFiles:
         self.require_data_device()
         self.move_store_aside()
         self.repairs.record(STORE, reason)
+
+    def set_state_aside(self, reason: str) -> None:
+        """Sets the store aside, and first the snapshots, which may have been copied from it."""
+        for file in self.snapshots():
+            self.disk.rename(file.path, file.path.with_name(file.path.name + DAMAGED_SUFFIX))
+        self.disk.sync_dir(self._snapshot_volume)
+        self.close_store()
+        self.quarantine_store(reason)
 
     def rebuild_store(self, index: int, term: int) -> Store:
         """Replaces the store with the image in a snapshot. Raises SnapshotCorruptError."""
@@ -602,9 +612,13 @@ class MemberFiles:
 
     def stream_backup(self, time_marks: bytes = b"") -> SnapshotStream:
         """Opens a backup stream of the last commit."""
-        return SnapshotStream(
-            ExportedStore(self._layout.store, self._clear_stale_readers, time_marks)
-        )
+        exported = ExportedStore(self._layout.store, self._clear_stale_readers, time_marks)
+        try:
+            self.store.verify_pages()
+        except BaseException:
+            exported.close()
+            raise
+        return SnapshotStream(exported)
 
     def _clear_stale_readers(self) -> None:
         if (store := self._store) is not None:

@@ -1,270 +1,180 @@
-"""The corruption check: the leader compares hashes of its history with those of the other members.
+"""The corruption check, which has the majority repair the members whose data differs from its own.
 
-Hashing a gigabyte in one pass would delay writes on every member for seconds, and pinning a view
-for that long grows the store file. The check therefore hashes the history in chunks of less than a
-millisecond, with delays in between. A million keys take at least seven minutes. Each chunk is
-compared independently, regardless of concurrent writes, compactions and sweeps.
+The leader compares the members' histories in the background (`history_comparison`). At the first
+difference, it compares them again without delays. Data is discarded only if a majority of the
+voters agrees on the whole history. That majority can also elect a leader without the others, which
+their repair needs.
 
-A majority of all members determines which member is corrupt, and the leader's hash counts like any
-other. If there is no majority, because members are down or there are only two, the alarm names no
-member, because operators would discard the data of a member that it names.
+An outvoted member stops, sets its store and snapshots aside, and repairs itself from its peers at
+the next start (`log_repair`). Version 1.1 cannot do that, so the leader sends it a snapshot.
 
-Equal histories do not show that a member has all of the history, so the revisions are compared
-first: members that have applied the same entries must have the same revision.
-
-A member cannot be compared if it does not respond or another compaction intervenes. This is counted
-and logged, and never treated as a match.
+Without a majority, the CORRUPT alarm stops all changes. It names no member, because operators would
+discard that member's data. A leader of version 1.1 also raises the alarm for an outvoted member.
+Either alarm is cleared when a repair begins.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
 
-from kvstore.errors import COMPACTED, FUTURE_REVISION, EtcdError, detach
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.interfaces import ReadingMember
-from kvstore.store.node.limits import CORRUPTION_CHECK_DELAY_S
-from kvstore.store.node.peer_rpc import HASH_SPAN, MALFORMED_REQUEST, MALFORMED_RESPONSE, integer_of
-from kvstore.store.statemachine import StateView
-from kvstore.store.statemachine.hashing import ChunkHash
-from kvstore.store.statemachine.jobs import Job
+from kvstore.store.node.errors import StopKind, StopReason
+from kvstore.store.node.interfaces import WritingMember
+from kvstore.store.node.lifecycle import MemberRuntime
+from kvstore.store.node.limits import DEFERRED_SEND_DELAY_S, PEER_CALL_TIMEOUT_S
+from kvstore.store.node.maintenance.history_comparison import Agreement, HistoryComparison
+from kvstore.store.node.peer_rpc import MALFORMED_REQUEST
+from kvstore.store.statemachine import MEMBER, CommandKind
 
 _LOG = logging.getLogger(__name__)
 
 UNKNOWN_MEMBER: Final = 0
 """The member ID in the alarm if hashes differ and there is no majority, as in etcd."""
-_POSITION: Final = "applied_revision"
-"""The peer RPC that returns the applied index and the revision. Versions before 2.0 reject it."""
-_POSITION_TIMEOUT_S: Final = 2.0
-_POSITION_ATTEMPTS: Final = 3
-
-
-class _Position(NamedTuple):
-    """The revision that a member has after the entries up to an index."""
-
-    applied_index: int
-    revision: int
-
-
-class _Mismatch(NamedTuple):
-    """A difference between members: where it is, and the hash or revision that each has there."""
-
-    where: str
-    values: Mapping[int, int]
-
-
-def outvoted(hashes: Mapping[int, int], members: int) -> set[int] | None:
-    """Returns the members whose hash differs from the majority's, or None without a majority."""
-    (majority_hash, votes), *_ = Counter(hashes.values()).most_common(1)
-    if 2 * votes <= members:
-        return None
-    return {member_id for member_id, digest in hashes.items() if digest != majority_hash}
+OUTVOTED: Final = "outvoted"
+"""The peer RPC that tells a member where it differs from the majority. Version 1.1 rejects it."""
+_ATTEMPTS: Final = 3
+"""How often the members are compared before the lack of a majority raises the alarm."""
 
 
 class CorruptionChecker:
-    """Compares history hashes with other members, and serves their hash requests."""
+    """Decides which members are corrupt, and starts their repair."""
 
     def __init__(
-        self, node: ReadingMember, raise_alarm: Callable[[rpc_pb2.AlarmType, int], Awaitable[None]]
+        self,
+        node: WritingMember,
+        runtime: MemberRuntime,
+        raise_alarm: Callable[[rpc_pb2.AlarmType, int], Awaitable[None]],
     ) -> None:
         self._node = node
+        self._runtime = runtime
         self._raise_alarm = raise_alarm
-        self.equal = 0
-        """The number of successful comparisons with a member."""
-        self.not_compared = 0
-        """The number of times that a member could not be compared."""
-        self.healthy_members: frozenset[int] = frozenset()
-        """If this member was found to be corrupt, the members that should take over leadership."""
-        node.cluster.register_rpc(HASH_SPAN, self._hash_span)
-        node.cluster.register_rpc(_POSITION, self._serve_position)
+        self._resolving = asyncio.Lock()
+        self.comparison = HistoryComparison(node)
+        node.cluster.register_rpc(OUTVOTED, self._on_outvoted)
 
     async def run(self) -> None:
-        """Checks the history up to the current revision, and raises CORRUPT alarms on
-        mismatches."""
-        reported: set[int] = set()
-        async for mismatch in self._mismatches(paced=True):
-            await self._raise_alarms(mismatch, reported)
-
-    async def _mismatches(self, *, paced: bool) -> AsyncIterator[_Mismatch]:
-        """Yields a difference in the revisions, and each chunk of the history that differs.
-
-        A `paced` check waits between chunks, and stops if this member is no longer the leader.
-        """
-        node = self._node
-        own, revisions, is_exact = await self._revisions()
-        until = own.revision
-        revision_mismatch = f"in its revision at applied index {own.applied_index}"
-        if is_exact and any(revision != until for revision in revisions.values()):
-            yield _Mismatch(revision_mismatch, {node.member_id: until, **revisions})
-            return
-        # While writes go on, only a lower revision proves a difference. The hashes then show which
-        # members agree with this one.
-        lower = {each: min(revisions.values()) for each in revisions if revisions[each] < until}
-        others: Sequence[int] = [each for each in node.cluster.remote_members if each not in lower]
-        differing: set[int] = set()
-        start: bytes | None = b""
-        while others and start is not None:
-            chunk = await self._hash_chunk(start, until)
-            theirs = await self._hashes(others, chunk, until)
-            others = list(theirs)
-            contradicting = {each for each in theirs if theirs[each] != chunk.hash}
-            if contradicting:
-                differing |= contradicting
-                first, last = int.from_bytes(chunk.start[:8]), int.from_bytes(chunk.stop[:8])
-                where = f"between revisions {first} and {last}"
-                yield _Mismatch(where, {node.member_id: chunk.hash, **theirs})
-            start = chunk.next
-            if paced and start is not None:
-                await asyncio.sleep(CORRUPTION_CHECK_DELAY_S)
-                if not node.is_leader:
-                    return
-        agreeing = set(others) - differing
-        self.equal += len(agreeing)
-        if lower:
-            votes = dict.fromkeys((node.member_id, *agreeing), until)
-            yield _Mismatch(revision_mismatch, votes | lower)
+        """Runs the leader's periodic check."""
+        if not (await self.comparison.run(self._node.revision, paced=True)).is_unanimous:
+            await self.resolve()
 
     @property
-    def _position(self) -> _Position:
-        machine = self._node.machine  # It changes both values at once.
-        return _Position(machine.applied_index, machine.revision)
-
-    async def _revisions(self) -> tuple[_Position, dict[int, int], bool]:
-        """Returns this member's position, and the revisions of those that are at least as far.
-
-        The flag says whether they must all equal this member's, because it has applied as much as
-        any of them without a change in its revision.
-        """
+    def can_resolve_alarm(self) -> bool:
+        """Whether a CORRUPT alarm is active that `resolve` may be able to clear."""
         node = self._node
-        for _ in range(_POSITION_ATTEMPTS):
-            own, others = self._position, node.cluster.remote_members
-            fetched = await asyncio.gather(*(self._fetch_position(each, own) for each in others))
-            positions = {each: it for each, it in zip(others, fetched, strict=True) if it}
-            revisions = {each: position.revision for each, position in positions.items()}
-            if all(revision == own.revision for revision in revisions.values()):
-                return own, revisions, True
-            furthest = max(position.applied_index for position in positions.values())
-            if not await self._has_applied(furthest):
-                break
-            if node.revision == own.revision:
-                return own, revisions, True
-        return own, revisions, False
-
-    async def _fetch_position(self, member_id: int, own: _Position) -> _Position | None:
-        """Returns a member's position, or None if it does not respond or still lags."""
-        response = await self._node.peer_rpc.try_call(
-            member_id, _POSITION, own.applied_index, 2 * _POSITION_TIMEOUT_S
-        )
-        match response:
-            case [int(index), int(revision)] if index >= own.applied_index:
-                return _Position(index, revision)
-        return None
-
-    async def _serve_position(self, request: Any) -> list[int]:
-        await self._has_applied(integer_of(request))
-        return list(self._position)
-
-    async def _has_applied(self, index: int) -> bool:
-        """Returns whether this member has applied an entry, after a short time to catch up."""
-        if self._position.applied_index < index:
-            try:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_POSITION_TIMEOUT_S):
-                        await self._node.linearize()
-            except EtcdError as error:
-                detach(error)
-        return self._position.applied_index >= index
-
-    async def _raise_alarms(self, mismatch: _Mismatch, reported: set[int]) -> None:
-        """Raises an alarm for each member that is outvoted and not yet in `reported`."""
-        node, (where, hashes) = self._node, mismatch
-        corrupt = outvoted(hashes, len(node.machine.members))
-        if corrupt is not None and node.member_id in corrupt:
-            self.healthy_members = frozenset(hashes.keys() - corrupt)
-        for member_id in sorted({UNKNOWN_MEMBER} if corrupt is None else corrupt):
-            if member_id in reported:
-                continue
-            reported.add(member_id)
-            if member_id == UNKNOWN_MEMBER:
-                summary = ", ".join(f"{each:x}: {value}" for each, value in hashes.items())
-                _LOG.critical(
-                    "the members' data differs %s, and no majority identifies the corrupt one: %s",
-                    where,
-                    summary,
-                )
-            else:
-                _LOG.critical(
-                    "the data of member %x differs from the majority's %s", member_id, where
-                )
-            await self._raise_alarm(rpc_pb2.CORRUPT, member_id)
-
-    async def _hash_chunk(self, start: bytes, until: int) -> ChunkHash:
-        def reading(view: StateView) -> Job[ChunkHash]:
-            return view.hash_chunk(start, until)
-            yield
-
-        return await self._node.kv.read_async(reading, linearizable=False)
+        named = {member for member, alarm in node.machine.alarms if alarm == rpc_pb2.CORRUPT}
+        return node.member_id in named or (bool(named) and node.is_leader)
 
     async def differing(self) -> list[int]:
         """Runs the check at startup, and returns the members whose history differs from ours.
 
-        The result is empty if a majority agrees with this member. This check runs without delays,
-        on any member, and leaves alarms to the leader.
+        The result is empty if a majority agrees with this member.
         """
-        node = self._node
-        mismatched: dict[int, None] = {}
-        suspect = False
-        async for _, hashes in self._mismatches(paced=False):
-            own = hashes[node.member_id]
-            mismatched |= dict.fromkeys(each for each in hashes if hashes[each] != own)
-            corrupt = outvoted(hashes, len(node.machine.members))
-            suspect = suspect or corrupt is None or node.member_id in corrupt
-        if mismatched and not suspect:
-            summary = ", ".join(f"{each:x}" for each in mismatched)
+        own_id = self._node.member_id
+        agreement = await self._compare()
+        others = sorted(each for group in agreement.groups if own_id not in group for each in group)
+        if others and own_id in (agreement.majority(self._voters) or ()):
+            summary = _names(others)
             _LOG.critical(
                 "the data of %s differs from that of this member and the majority", summary
             )
-        return list(mismatched) if suspect else []
+            return []
+        return others
 
-    async def _hashes(self, others: Sequence[int], chunk: ChunkHash, until: int) -> dict[int, int]:
-        """Returns each member's hash of a chunk, omitting members that cannot be compared."""
-        needed = max(until, chunk.compact_revision)
-        request = [needed, chunk.compact_revision, chunk.start, chunk.stop]
-        hashes = {}
-        for member_id in others:
-            try:
-                theirs = await self._node.peer_rpc.call(member_id, HASH_SPAN, request)
-                if type(theirs) is not int:
-                    raise MALFORMED_RESPONSE
-                hashes[member_id] = theirs
-            except EtcdError as error:
-                detach(error)
-                self.not_compared += 1
-                _LOG.warning("could not compare this member's data with %x: %s", member_id, error)
-        return hashes
+    async def resolve(self) -> None:
+        """Compares the members without delays, and repairs this one if it is outvoted.
 
-    async def _hash_span(self, request: Any) -> int:
-        match request:
-            case [int(revision), int(compact), bytes(start), bytes(stop)] if (
-                -1 <= compact <= revision
-            ):
-                pass
-            case _:
-                raise MALFORMED_REQUEST
-        if revision > self._node.revision:
-            # This member is merely lagging, so wait for the missing entries.
+        The leader also repairs the others, or raises the alarm if no majority agrees.
+        """
+        node = self._node
+        async with self._resolving:
+            agreement = await self._compare()
+            if agreement.is_unanimous:
+                return
+            if (majority := agreement.majority(self._voters)) is not None:
+                await self._repair(agreement.members - majority, majority, agreement.where)
+            elif node.is_leader:
+                _LOG.critical(
+                    "the members' data differs %s, and no majority identifies the corrupt one: %s",
+                    agreement.where,
+                    " against ".join(map(_names, agreement.groups)),
+                )
+                await self._raise_alarm(rpc_pb2.CORRUPT, UNKNOWN_MEMBER)
+
+    @property
+    def _voters(self) -> tuple[int, ...]:
+        return self._node.machine.conf_state().voters
+
+    async def _compare(self) -> Agreement:
+        """Compares again if there is no majority, because a member may have missed a request, or
+        may have reached the revision in the middle of the comparison."""
+        until = self._node.revision
+        for _ in range(_ATTEMPTS):
+            agreement = await self.comparison.run(until, paced=False)
+            if agreement.is_unanimous or agreement.majority(self._voters):
+                break
+        return agreement
+
+    async def _repair(self, outvoted: frozenset[int], majority: frozenset[int], where: str) -> None:
+        node, runtime = self._node, self._runtime
+        is_outvoted = node.member_id in outvoted
+        if not (is_outvoted or node.is_leader):
+            return
+        _LOG.critical("the data of %s differs from the majority's %s", _names(outvoted), where)
+        repaired = [UNKNOWN_MEMBER, node.member_id] if is_outvoted else [UNKNOWN_MEMBER]
+        for member_id in sorted(outvoted - {node.member_id}):
+            if await node.peer_rpc.try_call(member_id, OUTVOTED, where, PEER_CALL_TIMEOUT_S):
+                repaired.append(member_id)
+            elif not is_outvoted:
+                await self._force_snapshot(member_id)
+        try:
+            for member_id in repaired:
+                if (member_id, rpc_pb2.CORRUPT) in node.machine.alarms:
+                    await self._clear_alarm(member_id)
+            if is_outvoted:
+                await runtime.hand_over(majority & set(self._voters))
+        finally:
+            if is_outvoted:
+                self._stop(where)
+
+    async def _force_snapshot(self, member_id: int) -> None:
+        """Makes a follower need a snapshot: it misses an entry, which then leaves this log.
+
+        To Raft, these are lost messages and a compaction. The follower's linearizable reads wait
+        for that entry, and thus for the snapshot.
+        """
+        _LOG.warning("replacing the data of member %x with a snapshot", member_id)
+        runtime = self._runtime
+        runtime.muted_peers.add(member_id)
+        try:
+            await self._clear_alarm(member_id)
             await self._node.linearize()
+            runtime.core.raft.compact_log(runtime.core.raft.applied_index)
+            await asyncio.sleep(2 * DEFERRED_SEND_DELAY_S)
+        finally:
+            runtime.muted_peers.discard(member_id)
 
-        def reading(view: StateView) -> Job[int]:
-            if view.compact_revision > compact:
-                raise COMPACTED
-            if view.revision < revision:
-                raise FUTURE_REVISION
-            return (yield from view.hash_span(start, stop, compact))
+    async def _clear_alarm(self, member_id: int) -> None:
+        request = rpc_pb2.AlarmRequest(
+            action=rpc_pb2.AlarmRequest.DEACTIVATE, memberID=member_id, alarm=rpc_pb2.CORRUPT
+        )
+        await self._node.write_async(CommandKind.ALARM, request.SerializeToString(), MEMBER)
 
-        return await self._node.kv.read_async(reading, linearizable=False)
+    async def _on_outvoted(self, where: Any) -> bool:
+        if type(where) is not str:
+            raise MALFORMED_REQUEST
+        self._stop(where)
+        return True
+
+    def _stop(self, where: str) -> None:
+        message = (
+            f"this member's data differs from the majority's {where}. It sets its store and "
+            "snapshots aside, and the next start repairs it from its peers."
+        )
+        self._runtime.discard_state(StopReason(StopKind.OUTVOTED, message))
+
+
+def _names(member_ids: Iterable[int]) -> str:
+    return ", ".join(f"{each:x}" for each in sorted(member_ids))

@@ -21,6 +21,7 @@ from kvstore.store.node.data.sparse_pages import measure_sparse_bytes
 from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.limits import (
+    CORRUPT_ALARM_CHECK_S,
     DEAD_SCAN_CHECK_S,
     DEAD_SCAN_DELAY_S,
     PUBLISH_RETRY_S,
@@ -117,7 +118,7 @@ class Maintenance:
         self.disk, self.backups = runtime.disk_monitor, runtime.backups
         self.defragment, self.call_after_sweep = runtime.swaps.defragment, runtime.call_after_sweep
         self.hashes = HistoryHashes(node)
-        self.corruption_checker = CorruptionChecker(node, self.raise_alarm)
+        self.corruption_checker = CorruptionChecker(node, runtime, self.raise_alarm)
         self.features = FeatureNegotiator(node)
         runtime.core.checkpointer.on_needs_feature = self.features.needs_checkpoints.set
         self.join_checker = JoinChecker(node, runtime)
@@ -176,7 +177,7 @@ class Maintenance:
             self._spawn(self._defrag.run, "defragmentation")
         if self._hash_check_s > 0:
             self._spawn(self._compare, "hash check")
-            self._spawn(self._step_down_if_corrupt, "step-down on corruption")
+            self._spawn(self._resolve_corrupt_alarm, "CORRUPT alarm")
         if config.watch_progress_interval_s > 0:
             self._spawn(self._progress, "watch progress")
 
@@ -425,11 +426,10 @@ class Maintenance:
             if self._node.is_leader:
                 await self.corruption_checker.run()
 
-    async def _step_down_if_corrupt(self) -> None:
-        """Transfers leadership whenever this member is the leader and known to be corrupt."""
+    async def _resolve_corrupt_alarm(self) -> None:
+        """Looks for a majority without waiting for the periodic check, because writes fail."""
         while True:
-            await asyncio.sleep(VERSION_CHECK_S)
-            healthy = self.corruption_checker.healthy_members
-            if healthy and self._node.is_leader:
-                _LOG.warning("this member's data is corrupt; transferring leadership")
-                await self._runtime.hand_over(healthy & set(self._runtime.core.raft.conf.voters))
+            await asyncio.sleep(CORRUPT_ALARM_CHECK_S)
+            if self.corruption_checker.can_resolve_alarm:
+                await self.corruption_checker.resolve()
+                await asyncio.sleep(self._hash_check_s)

@@ -81,7 +81,7 @@ async def test_hashes_are_compared_at_the_configured_interval(tmp_path: Path, se
     settings = {"compact_hash_check_s": 0.0, setting: 0.05}
     async with running(tmp_path, "a", "b", **settings) as nodes:
         leader = await nodes.leader()
-        await until_async(lambda: leader.maintenance.corruption_checker.equal >= 2)
+        await until_async(lambda: leader.maintenance.corruption_checker.comparison.equal >= 2)
 
 
 @on_loop

@@ -13,21 +13,23 @@ import pytest
 from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.maintenance.corruption_check import UNKNOWN_MEMBER, outvoted
+from kvstore.store.node.errors import StopKind
+from kvstore.store.node.maintenance.corruption_check import OUTVOTED, UNKNOWN_MEMBER
+from kvstore.store.node.maintenance.history_comparison import Agreement
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import HASH_SPAN, MALFORMED_REQUEST
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import Nodes, put, running
+from tests.unit.store.node.nodes import Nodes, get, put, running
 
 
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.store.statemachine.hashing.HASH_CHUNK_RECORDS", 3)
     monkeypatch.setattr(
-        "kvstore.store.node.maintenance.corruption_check.CORRUPTION_CHECK_DELAY_S", 0.0
+        "kvstore.store.node.maintenance.history_comparison.CORRUPTION_CHECK_DELAY_S", 0.0
     )
 
 
@@ -43,7 +45,7 @@ async def filled(nodes: Nodes) -> tuple[Node, list[Node]]:
 
 
 def counted(leader: Node) -> tuple[int, int]:
-    comparison = leader.maintenance.corruption_checker
+    comparison = leader.maintenance.corruption_checker.comparison
     return comparison.equal, comparison.not_compared
 
 
@@ -52,8 +54,38 @@ def damage(node: Node, place: int) -> None:
     runtime_of(node).core.applier.flush()
     txn = runtime_of(node).opened.store.write()
     key, value = list(runtime_of(node).opened.store.read().scan("revisions"))[place]
-    txn.put("revisions", key, value + b"\x28\x01")
+    txn.put("revisions", key, value + b"\x2a\x05wrong")
     txn.commit()
+
+
+async def expect_repair(nodes: Nodes, *odd: Node) -> None:
+    """Checks that exactly these members have stopped serving, and that a restart repairs them."""
+    assert {node for node in nodes.by_name.values() if node.stopped} == set(odd)
+    for node in odd:
+        with pytest.raises(EtcdError):
+            await get(node, b"12", serializable=True)
+        assert (await node.wait_stopped()).kind is StopKind.OUTVOTED
+        await node.stop()
+    await put(await nodes.leader(), b"meanwhile")
+    for node in odd:
+        config = node.config
+        state = config.initial_cluster_state
+        await nodes.start(config.name, dict(config.initial_cluster), initial_cluster_state=state)
+    await until_async(
+        lambda: not any(node.status.repairing for node in nodes.by_name.values()), timeout_s=60
+    )
+    await expect_agreement(nodes)
+
+
+async def expect_agreement(nodes: Nodes) -> None:
+    """Checks that all members have the same, undamaged data, and that writes succeed."""
+    leader = await nodes.leader_of_all()
+    revision = await put(leader, b"afterward")
+    for node in nodes.by_name.values():
+        response = await get(node, b"0", range_end=b":")
+        assert response.header.revision == revision
+        assert [each.value for each in response.kvs] == [b"v"] * 20
+    assert not leader.status.alarms()
 
 
 @on_loop
@@ -67,7 +99,7 @@ async def test_single_member_skips_hashing(tmp_path: Path) -> None:
 
 @on_loop
 @pytest.mark.parametrize("place", [0, 10, 19])
-async def test_matches_are_counted_and_a_mismatch_raises_the_alarm(
+async def test_matches_are_counted_and_a_member_that_differs_is_repaired(
     tmp_path: Path, place: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -75,6 +107,7 @@ async def test_matches_are_counted_and_a_mismatch_raises_the_alarm(
         await leader.maintenance.corruption_checker.run()
         assert counted(leader) == (2, 0)
         damage(others[1], place)
+        await runtime_of(others[1]).snapshots.make()
         with caplog.at_level(logging.CRITICAL):
             await leader.maintenance.corruption_checker.run()
         assert counted(leader) == (3, 0)
@@ -82,12 +115,8 @@ async def test_matches_are_counted_and_a_mismatch_raises_the_alarm(
         assert found
         first, last = int(found[1]), int(found[2])
         assert first <= place + 2 <= last <= first + 4
-        await until_async(
-            lambda: leader.status.alarms() == [(others[1].member_id, rpc_pb2.CORRUPT)]
-        )
-        with pytest.raises(EtcdError) as error:
-            await put(leader, b"k")
-        assert error.value == errors.CORRUPT
+        await expect_repair(nodes, others[1])
+        assert list(tmp_path.glob(f"{others[1].config.name}/member/snap/*.damaged"))
 
 
 @on_loop
@@ -134,22 +163,95 @@ async def test_invalid_hash_requests_are_rejected(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_corrupt_leader_reports_itself_and_transfers_leadership(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("size", "followers"), [(3, 0), (5, 0), (5, 1)])
+async def test_a_leader_in_the_minority_is_repaired(
+    tmp_path: Path, size: int, followers: int
 ) -> None:
-    monkeypatch.setattr("kvstore.store.node.maintenance.maintenance.VERSION_CHECK_S", 0.1)
+    async with running(tmp_path, *"abcde"[:size]) as nodes:
+        leader, others = await filled(nodes)
+        for node in (leader, *others[:followers]):
+            damage(node, 12)
+        await leader.maintenance.corruption_checker.run()
+        await until_async(lambda: any(each.is_leader for each in others[followers:]), timeout_s=0.5)
+        await expect_repair(nodes, leader, *others[:followers])
+
+
+@on_loop
+async def test_two_of_five_that_differ_in_different_places_are_repaired(tmp_path: Path) -> None:
+    async with running(tmp_path, *"abcde") as nodes:
+        leader, others = await filled(nodes)
+        damage(others[0], 1)
+        damage(others[1], 18)
+        await leader.maintenance.corruption_checker.run()
+        await expect_repair(nodes, *others[:2])
+
+
+@on_loop
+async def test_nothing_is_discarded_unless_a_majority_agrees_on_everything(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         leader, others = await filled(nodes)
-        damage(leader, 12)
+        damage(leader, 18)
+        damage(others[0], 1)
         await leader.maintenance.corruption_checker.run()
-        await until_async(lambda: leader.status.alarms() == [(leader.member_id, rpc_pb2.CORRUPT)])
-        assert f"member {leader.member_id:x} differs from the majority" in caplog.text
-        for _ in range(2):  # It steps down after every election.
-            await until_async(lambda: any(each.is_leader for each in others), timeout_s=20)
-            sound = next(each for each in others if each.is_leader)
-            await sound.maintenance.corruption_checker.run()
-            assert sound.status.alarms() == [(leader.member_id, rpc_pb2.CORRUPT)]
-            await nodes.have_lead(leader)
+        assert leader.status.alarms() == [(UNKNOWN_MEMBER, rpc_pb2.CORRUPT)]
+        await asyncio.sleep(5)
+        assert not any(node.stopped for node in nodes.by_name.values())
+        with pytest.raises(EtcdError) as error:
+            await put(leader, b"k")
+        assert error.value == errors.CORRUPT
+
+
+@on_loop
+@pytest.mark.parametrize("voters", [1, 3])
+async def test_learners_are_repaired_and_outvote_nobody(tmp_path: Path, voters: int) -> None:
+    names = "abc"[:voters]
+    async with running(tmp_path, *names, max_learners=2) as nodes:
+        leader, others = await filled(nodes)
+        for name in "xy":
+            names += name
+            await asyncio.sleep(6)  # The members must have been connected for a while.
+            await leader.cluster.add(nodes.urls(name)[name], True)
+            others.append(
+                await nodes.start(name, nodes.urls(*names), initial_cluster_state="existing")
+            )
+            await others[-1].linearize()
+        odd = others[-3:]  # More than half of all members agree with each other.
+        for node in odd:
+            damage(node, 12)
+        await leader.maintenance.corruption_checker.run()
+        await expect_repair(nodes, *odd)
+
+
+@on_loop
+@pytest.mark.parametrize("is_named", [False, True])
+async def test_a_member_that_cannot_repair_itself_gets_a_snapshot(
+    tmp_path: Path, is_named: bool
+) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader, others = await filled(nodes)
+        del runtime_of(others[0])._rpc_handlers[OUTVOTED]  # as in version 1.1
+        damage(others[0], 12)
+        if is_named:
+            await leader.maintenance.raise_alarm(rpc_pb2.CORRUPT, others[0].member_id)
+            await until_async(lambda: not leader.status.alarms())
+        else:
+            await leader.maintenance.corruption_checker.run()
+        await expect_agreement(nodes)
+
+
+@on_loop
+async def test_a_member_that_an_alarm_names_repairs_itself_only_if_it_differs(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader, others = await filled(nodes)
+        await leader.maintenance.stop()  # A leader of version 1.1 only raises the alarm.
+        await leader.maintenance.raise_alarm(rpc_pb2.CORRUPT, others[0].member_id)
+        await asyncio.sleep(5)
+        assert leader.status.alarms() and not others[0].stopped
+        damage(others[0], 12)
+        await until_async(lambda: others[0].stopped, timeout_s=120)
+        await expect_repair(nodes, others[0])
 
 
 @on_loop
@@ -169,21 +271,27 @@ async def test_alarm_names_no_member_without_a_majority(
             leader.member_id
         ]
         # With a majority, the corrupt member is identified.
-        back = await nodes.start(others[0].config.name, nodes.urls("a", "b", "c"))
-        await back.linearize()
-        await leader.maintenance.corruption_checker.run()
-        named = {(UNKNOWN_MEMBER, rpc_pb2.CORRUPT), (others[1].member_id, rpc_pb2.CORRUPT)}
-        await until_async(lambda: set(leader.status.alarms()) == named)
+        await nodes.start(others[0].config.name, nodes.urls("a", "b", "c"))
+        await until_async(lambda: not leader.status.alarms(), timeout_s=120)
+        await expect_repair(nodes, others[1])
 
 
-def test_majority_of_all_members_determines_the_correct_hash() -> None:
-    assert outvoted({1: 7, 2: 7, 3: 7}, 3) == set()
-    assert outvoted({1: 7, 2: 8, 3: 8}, 3) == {1}
-    assert outvoted({1: 7, 2: 8}, 2) is None
-    assert outvoted({1: 7, 2: 7}, 4) is None, "half is not a majority"
-    assert outvoted({1: 7, 2: 7, 3: 8}, 4) is None
-    assert outvoted({1: 7, 2: 7, 3: 8, 4: 9, 5: 7}, 5) == {3, 4}
-    assert outvoted({1: 7, 2: 8, 3: 9}, 3) is None
+@pytest.mark.parametrize(
+    ("groups", "voters", "majority"),
+    [
+        ([{1, 2, 3}], 3, {1, 2, 3}),
+        ([{1}, {2, 3}], 3, {2, 3}),
+        ([{1}, {2}], 2, None),
+        ([{1, 2}, {3}], 4, None),
+        ([{1, 2, 5}, {3}, {4}], 5, {1, 2, 5}),
+        ([{1}, {2}, {3}], 3, None),
+        ([{1, 4, 5}, {2, 3}], 3, {2, 3}),
+    ],
+)
+def test_more_than_half_of_all_voters_are_a_majority(
+    groups: list[set[int]], voters: int, majority: set[int] | None
+) -> None:
+    assert Agreement(list(map(frozenset, groups))).majority(range(1, voters + 1)) == majority
 
 
 @on_loop

@@ -10,19 +10,22 @@ from pathlib import Path
 import pytest
 
 from kvstore.errors import EtcdError
-from kvstore.pb import rpc_pb2
 from kvstore.store.node.node import Node
+from kvstore.store.statemachine.meta import save_state
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
-from tests.unit.store.node.maintenance.test_corruption_check import counted, filled
+from tests.unit.store.node.maintenance.test_corruption_check import counted, expect_repair, filled
 from tests.unit.store.node.nodes import put, running
 
 
-def skip_revisions(node: Node, count: int = 1_000_000) -> None:
+async def skip_revisions(node: Node, count: int = 1_000_000) -> None:
     """Raises the revision without a change to the history, as a different restore would."""
     machine = node.machine
     machine.settle()
     machine._state = machine._state._replace(revision=machine.revision + count)
+    machine._write(lambda txn: save_state(txn, machine._stored, machine._state))
+    await runtime_of(node).snapshots.make()
 
 
 @asynccontextmanager
@@ -33,6 +36,7 @@ async def writing(node: Node) -> AsyncIterator[None]:
                 await put(node, b"k")
             except EtcdError:
                 return
+            await asyncio.sleep(0.001)
 
     tasks = [asyncio.ensure_future(write()) for _ in range(3)]
     try:
@@ -45,7 +49,7 @@ async def writing(node: Node) -> AsyncIterator[None]:
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
 @pytest.mark.parametrize("direction", ["lower", "higher"])
 @on_loop
-async def test_a_different_revision_raises_the_alarm(
+async def test_a_member_with_a_different_revision_is_repaired(
     tmp_path: Path, is_leader: bool, direction: str
 ) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -53,11 +57,11 @@ async def test_a_different_revision_raises_the_alarm(
         odd = leader if is_leader else others[0]
         for node in nodes.by_name.values():
             if (node is odd) == (direction == "higher"):
-                skip_revisions(node)
+                await skip_revisions(node)
         assert len(await odd.maintenance.corruption_checker.differing()) == 2
         assert not await others[1].maintenance.corruption_checker.differing()
         await leader.maintenance.corruption_checker.run()
-        assert leader.status.alarms() == [(odd.member_id, rpc_pb2.CORRUPT)]
+        await expect_repair(nodes, odd)
 
 
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
@@ -71,11 +75,11 @@ async def test_writes_do_not_hide_a_different_revision(
         odd = leader if is_leader else others[0]
         for node in nodes.by_name.values():
             if (node is odd) == (direction == "higher"):
-                skip_revisions(node)
+                await skip_revisions(node)
         await put(leader, b"k")
         async with writing(leader):
             await leader.maintenance.corruption_checker.run()
-        assert leader.status.alarms() == [(odd.member_id, rpc_pb2.CORRUPT)]
+        await expect_repair(nodes, odd)
 
 
 @on_loop

@@ -1,0 +1,184 @@
+"""Compares a member's history with those of the others, and groups the members that agree.
+
+Hashing a gigabyte in one pass would delay writes on every member for seconds, and pinning a view
+for that long grows the store file. The history is therefore hashed in chunks of less than a
+millisecond. Each chunk is compared independently, regardless of concurrent writes, compactions and
+sweeps. With delays in between, a million keys take at least seven minutes.
+
+Equal hashes do not show that both members have all of the history, so revisions are compared too.
+A member is asked for a hash at a revision only after that revision was committed, and catches up
+before it responds. If it still lacks the revision, its own is lower than it should be.
+
+A member cannot be compared if it does not respond or another compaction intervenes. This is counted
+and logged, and never treated as a match.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Any, Final
+
+from kvstore.errors import COMPACTED, FUTURE_REVISION, EtcdError, detach
+from kvstore.store.node.interfaces import ReadingMember
+from kvstore.store.node.limits import CORRUPTION_CHECK_DELAY_S
+from kvstore.store.node.peer_rpc import HASH_SPAN, MALFORMED_REQUEST, MALFORMED_RESPONSE
+from kvstore.store.statemachine import StateView
+from kvstore.store.statemachine.hashing import ChunkHash
+from kvstore.store.statemachine.jobs import Job
+
+_LOG = logging.getLogger(__name__)
+
+_LOWER_REVISION: Final = -1
+"""Stands for the hash of a member that lacks the revision. No CRC has this value."""
+
+
+@dataclass
+class Agreement:
+    """The result of a comparison so far."""
+
+    groups: list[frozenset[int]]
+    """The members that could be compared, including this one. Those in a group agree."""
+    where: str = ""
+    """Where the first difference is."""
+
+    @property
+    def members(self) -> frozenset[int]:
+        """The members of all groups."""
+        return frozenset().union(*self.groups)
+
+    @property
+    def is_unanimous(self) -> bool:
+        """Whether all members that could be compared agree."""
+        return len(self.groups) == 1
+
+    def majority(self, voters: Collection[int]) -> frozenset[int] | None:
+        """Returns the group that has more than half of all voters, if there is one.
+
+        Learners do not count, because they may all have copied one member's snapshot.
+        """
+        quorum = len(voters) // 2 + 1
+        return next((each for each in self.groups if len(each & set(voters)) >= quorum), None)
+
+    def split(self, values: dict[int, int], where: str) -> None:
+        """Divides the groups by a value of each member, and drops the members that have none."""
+        self.groups = [
+            frozenset(member for member in group if values.get(member) == value)
+            for group in self.groups
+            for value in sorted({values[member] for member in group if member in values})
+        ]
+        if not self.is_unanimous:
+            self.where = self.where or where
+
+
+class HistoryComparison:
+    """Runs comparisons, and serves the hash requests of other members."""
+
+    def __init__(self, node: ReadingMember) -> None:
+        self._node = node
+        self.equal = 0
+        """The number of successful comparisons with a member."""
+        self.not_compared = 0
+        """The number of times that a member could not be compared."""
+        node.cluster.register_rpc(HASH_SPAN, self._hash_span)
+
+    async def run(self, until: int, *, paced: bool) -> Agreement:
+        """Compares the history up to a revision that this member has, and the current revisions.
+
+        A `paced` comparison waits between chunks. It ends early at the first difference, or if this
+        member is no longer the leader.
+        """
+        node = self._node
+        agreement = Agreement([frozenset((node.member_id, *node.cluster.remote_members))])
+        start: bytes | None = b""
+        while len(agreement.members) > 1 and start is not None:
+            chunk = await self._hash_chunk(start, until)
+            hashes = await self._hashes(agreement.members, chunk, until)
+            first, last = int.from_bytes(chunk.start[:8]), int.from_bytes(chunk.stop[:8])
+            is_lower = _LOWER_REVISION in hashes.values()
+            where = "in the revision" if is_lower else f"between revisions {first} and {last}"
+            agreement.split(hashes, where)
+            start = chunk.next
+            if paced and start is not None and agreement.is_unanimous:
+                await asyncio.sleep(CORRUPTION_CHECK_DELAY_S)
+            if paced and not (agreement.is_unanimous and node.is_leader):
+                return agreement
+        await self._compare_revisions(agreement)
+        self.equal += sum(len(each) - 1 for each in agreement.groups if node.member_id in each)
+        return agreement
+
+    async def _compare_revisions(self, agreement: Agreement) -> None:
+        """Separates the members whose revision is higher than this member's.
+
+        While writes go on, a higher revision proves nothing, but the next comparison then finds
+        those writes at different revisions.
+        """
+        node = self._node
+        revision = node.revision
+        request = [revision + 1, node.machine.compact_revision, b"", b""]
+        is_higher = {node.member_id: 0}
+        for member_id in sorted(agreement.members - {node.member_id}):
+            if (theirs := await self._request_hash(member_id, request)) is not None:
+                is_higher[member_id] = theirs != _LOWER_REVISION
+        if any(is_higher.values()):
+            await node.linearize()
+        if node.revision != revision:
+            is_higher = dict.fromkeys(is_higher, 0)
+        agreement.split(is_higher, "in the revision")
+
+    async def _hash_chunk(self, start: bytes, until: int) -> ChunkHash:
+        def reading(view: StateView) -> Job[ChunkHash]:
+            return view.hash_chunk(start, until)
+            yield
+
+        return await self._node.kv.read_async(reading, linearizable=False)
+
+    async def _hashes(
+        self, members: frozenset[int], chunk: ChunkHash, until: int
+    ) -> dict[int, int]:
+        """Returns each member's hash of a chunk, omitting members that cannot be compared."""
+        needed = max(until, chunk.compact_revision)
+        request = [needed, chunk.compact_revision, chunk.start, chunk.stop]
+        hashes = {self._node.member_id: chunk.hash}
+        for member_id in sorted(members - hashes.keys()):
+            if (theirs := await self._request_hash(member_id, request)) is not None:
+                hashes[member_id] = theirs
+        return hashes
+
+    async def _request_hash(self, member_id: int, request: list[Any]) -> int | None:
+        """Returns a member's hash or _LOWER_REVISION, or None if it cannot be compared."""
+        try:
+            theirs = await self._node.peer_rpc.call(member_id, HASH_SPAN, request)
+            if type(theirs) is not int:
+                raise MALFORMED_RESPONSE
+        except EtcdError as error:
+            detach(error)
+            if error == FUTURE_REVISION:
+                return _LOWER_REVISION
+            self.not_compared += 1
+            _LOG.warning("could not compare this member's data with %x: %s", member_id, error)
+            return None
+        return theirs
+
+    async def _hash_span(self, request: Any) -> int:
+        match request:
+            case [int(revision), int(compact), bytes(start), bytes(stop)] if (
+                -1 <= compact <= revision
+            ):
+                pass
+            case _:
+                raise MALFORMED_REQUEST
+        if revision > self._node.revision:
+            # This member may merely be lagging, so wait for the missing entries.
+            await self._node.linearize()
+
+        def reading(view: StateView) -> Job[int]:
+            if view.compact_revision > compact:
+                raise COMPACTED
+            if view.revision < revision:
+                raise FUTURE_REVISION
+            return (yield from view.hash_span(start, stop, compact))
+
+        return await self._node.kv.read_async(reading, linearizable=False)
