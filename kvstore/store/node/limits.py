@@ -65,7 +65,7 @@ BACKLOG_TIMEOUT_FRACTION = 0.7
 timeout."""
 
 MAX_WRITE_WORK_BYTES = 512 * 1024**2
-MAX_WRITE_MEMORY_BYTES = 256 * 1024**2
+MAX_WRITE_MEMORY_BYTES = 192 * 1024**2
 MAX_COPIED_BYTES = 64 * 1024**2
 MAX_SKIPPED_RECORDS = 2_000_000
 """Limits on one write: the work of applying it, its result, the values that it copies, and the
@@ -76,7 +76,7 @@ GROWTH_IN_FLIGHT_BYTES = 8 * 1024**2
 """The work and the growth of the measured writes that are proposed together. A write that needs
 more is proposed alone."""
 
-UNMEASURED_WORK_BYTES = 2 * 1024**3
+UNMEASURED_WORK_BYTES = 1024**3
 """What the pending writes that were not measured read if each value has the largest size."""
 
 MAX_WRITES_IN_ADMISSION = 10_000

@@ -75,8 +75,8 @@ _ONE_VALUE: Final = Estimate(0, 1)
 """The estimates of commands that add about their own size, which `Proposals` charges anyway."""
 _MARGIN: Final = Cost(256 * KEY_WORK_BYTES, 32 * 1024, 4 * 1024)
 """An allowance exceeds the measured cost by an eighth and this."""
-_RESULT_COPIES: Final = 2
-"""A result is in memory twice while its parts are joined."""
+_RESULT_COPIES: Final = 3
+"""A result is copied when its parts are joined, and again when it gets its header."""
 _FEATURE_WAIT_S: Final = 1.0
 _FEATURE_RETRY_S: Final = 10.0
 
@@ -116,10 +116,11 @@ class _Reservations:
         await _resize(self.memory, _RESULT_COPIES * cost.memory_bytes)
 
     def end_turn(self, rest_s: float) -> None:
-        """Releases the growth and the work. An expensive write keeps the latter for `rest_s`, so
-        that such writes leave the others half of the time."""
+        """Releases the growth and the work. If expensive writes are queued, the next one waits for
+        `rest_s`, so that they leave all others half of the time."""
         self.growth.release()
-        if rest_s and self.work.size_bytes > self.work.share.modest_bytes:
+        share = self.work.share
+        if rest_s and share.waiting and self.work.size_bytes > share.modest_bytes:
             asyncio.get_running_loop().call_later(rest_s, self.work.release)
         else:
             self.work.release()

@@ -238,7 +238,7 @@ async def test_with_an_older_member_writes_are_limited_but_have_no_allowance(tmp
 
 @on_loop
 async def test_writes_that_read_values_are_measured_once_too_many_are_pending(tmp_path):
-    async with running(tmp_path, "a", max_request_bytes=256 * MIB) as nodes:
+    async with running(tmp_path, "a", max_request_bytes=128 * MIB) as nodes:
         node = nodes.by_name["a"]
         await fill(node, 1, b"old")
         kinds = proposed_kinds(node)
