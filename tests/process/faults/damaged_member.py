@@ -13,6 +13,7 @@ import os
 import signal
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,11 +34,13 @@ from kvstore.store.node.host import OsHost
 from kvstore.store.statemachine import CommandKind, StateMachine, StateView, encode, run
 from kvstore.store.statemachine.membership import Member
 from kvstore.store.storage.errors import StorageError
+from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.wal.log import WalIdentity
 from raft.types import Entry, EntryKind, HardState
 from tests.sim.prng import Prng
+from tests.support.faults.corruption import flip
 
-__all__ = ("HASH", "NOTICED", "STATE_HASH", "Reading", "build", "read_all")
+__all__ = ("NOTICED", "Reading", "build", "read_all")
 
 HASH: Final = "the hash that members compare"
 STATE_HASH: Final = "hash of the whole state"
@@ -166,12 +169,15 @@ def _digest(data: bytes) -> str:
     return hashlib.blake2b(data, digest_size=8).hexdigest()
 
 
-def _read(directory: Path) -> Reading:
-    """Returns what a member would serve from the store as is. Marks a corrupt store for rebuild."""
+def _read(directory: Path, bit: int | None = None) -> Reading:
+    """Returns what a running member serves after a bit of its store has flipped."""
     files = MemberFiles.lock(_config(directory), OsHost())
     assert files.store_trusted()
+    store = files.open_store()
+    if bit is not None:
+        flip(Layout(directory).store, *divmod(bit, 8))
     try:
-        machine = StateMachine(files.open_store(), files.machine_config)
+        machine = StateMachine(store, files.machine_config)
     except StorageError as error:
         return {"outcome": "refused", "why": f"{type(error).__name__}: {error}"}
     reading = read_all(machine)
@@ -192,7 +198,7 @@ def _restart(directory: Path) -> Reading:
     return {"outcome": "read", "reading": read_all(machine), "applied again": left}
 
 
-def _in_a_child(command: dict[str, str]) -> Reading:
+def _in_a_child(command: dict[str, Any]) -> Reading:
     """Runs a command in a child process, which may crash."""
     reading, writing = os.pipe()
     child = os.fork()
@@ -200,7 +206,7 @@ def _in_a_child(command: dict[str, str]) -> Reading:
         os.close(reading)
         signal.setitimer(signal.ITIMER_PROF, _CPU_LIMIT_S)
         try:
-            do = {"read": _read, "restart": _restart}[command["do"]]
+            do = {"read": partial(_read, bit=command["bit"]), "restart": _restart}[command["do"]]
             result = do(Path(command["directory"]))
         except BaseException as error:
             result = {"outcome": "failed", "why": f"{type(error).__name__}: {error}"}

@@ -1,23 +1,12 @@
-"""A flipped bit in a member's LMDB file is detected, harmless, or changes the member's hash.
+"""A flipped bit in the LMDB file of a running member is detected or harmless.
 
 The flips cover every kind of region: each table; branch, leaf and overflow pages; and the header,
 pointers, free space, keys and values of each page. After each flip, a separate process reads
-everything that clients can read and members compare. The member then restarts and must recover its
-previous state from the snapshot and the log.
+everything that clients can read and members compare. Each read must be right or fail. The member
+then restarts and must recover its previous state from the snapshot and the log.
 
-Detection: a corrupt record fails its checksum, which also covers its key. A key that a search skips
-is detected from the records on both sides of its position, and a lost table or revision from the
-references to it. Some flips make LMDB abort, crash or loop forever; the process then exits or is
-killed, and serves nothing.
-
-Limits: a read cannot detect whole records that vanish without a visible gap, for example through a
-shortened pointer list in a page header or a branch that points to another valid page of the same
-table. Records missing from the history make the member's hash differ from the others'. Records
-missing only from the key index, above the compact revision, do not. The long run counts those cases
-and fails if there are more than a few per thousand.
-
-These limits apply only until the next background check or start, which verifies the pages. No flip
-needs an operator.
+Some flips make LMDB abort, crash or loop forever; the process then exits or is killed, and serves
+nothing. No flip needs an operator.
 """
 
 from __future__ import annotations
@@ -34,7 +23,7 @@ from typing import Any
 
 import pytest
 
-from tests.process.faults.damaged_member import HASH, NOTICED, STATE_HASH, build
+from tests.process.faults.damaged_member import NOTICED, build
 from tests.process.faults.lmdb_pages import Region, regions
 from tests.sim.campaigns import counts
 from tests.sim.prng import Prng
@@ -65,8 +54,6 @@ class Campaign:
         self.truth = self._run("read", self._fresh())["reading"]
         assert NOTICED not in self.truth.values()
         self.seen: Counter[str] = Counter()
-        self.wrong: list[str] = []
-        """Wrong results that were served undetected."""
 
     def close(self) -> None:
         assert self._program.stdin is not None and self._program.stdout is not None
@@ -77,11 +64,8 @@ class Campaign:
     def flip(self, region: Region, at: int, bit: int) -> None:
         """Flips one bit, classifies the effect, and verifies that the next start recovers."""
         copy = self._fresh()
-        content = bytearray(self.content)
-        content[at] ^= 1 << bit
-        (copy / self._store).write_bytes(content)
         outcome = self._classify(
-            self._run("read", copy), f"{region.kind} {at - region.start}.{bit}"
+            self._run("read", copy, 8 * at + bit), f"{region.kind} {at - region.start}.{bit}"
         )
         self.seen[outcome] += 1
         if outcome == "harmless":
@@ -97,27 +81,18 @@ class Campaign:
             return {"refused": "refused at the start"}.get(result["outcome"], result["outcome"])
         reading = result["reading"]
         differs = {name for name in self.truth if reading.get(name) != self.truth[name]}
-        wrong = {name for name in differs if reading[name] != NOTICED} - {HASH, STATE_HASH}
-        if not differs:
-            return "harmless"
-        if not wrong:
-            return "noticed at a read" if NOTICED in reading.values() else "hash differs"
-        if HASH in differs:
-            return "hash differs"
-        if NOTICED in reading.values():
-            self.wrong.append(f"(noticed by other reads) {where}: {sorted(wrong)[:3]}")
-            return "noticed at other reads only"
-        self.wrong.append(f"{where}: {sorted(wrong)[:3]}")
-        return "served as truth"
+        wrong = {name for name in differs if reading[name] != NOTICED}
+        assert not wrong, (where, sorted(wrong)[:3])
+        return "noticed at a read" if differs else "harmless"
 
     def _fresh(self) -> Path:
         shutil.rmtree(self._copy, ignore_errors=True)
         shutil.copytree(self._sound, self._copy)
         return self._copy
 
-    def _run(self, what: str, directory: Path) -> dict[str, Any]:
+    def _run(self, what: str, directory: Path, bit: int | None = None) -> dict[str, Any]:
         assert self._program.stdin is not None and self._program.stdout is not None
-        order = {"do": what, "directory": str(directory)}
+        order = {"do": what, "directory": str(directory), "bit": bit}
         self._program.stdin.write(json.dumps(order) + "\n")
         self._program.stdin.flush()
         result: dict[str, Any] = json.loads(self._program.stdout.readline())
@@ -143,20 +118,18 @@ def run_flips(campaign: Campaign, flips: int, seed: int) -> None:
     for number in range(flips):
         region = prng.pick(by_kind[kinds[number % len(kinds)]])
         campaign.flip(region, region.start + prng.below(region.end - region.start), prng.below(8))
-    print(flips, "flips in", len(kinds), "kinds of regions:", dict(campaign.seen), campaign.wrong)
+    print(flips, "flips in", len(kinds), "kinds of regions:", dict(campaign.seen))
     counts.record("lmdb-flips", flips=flips, kinds=len(kinds), **campaign.seen)
 
 
 def test_some_flips(campaign: Campaign) -> None:
     run_flips(campaign, FLIPS // 10, seed=1)
-    assert campaign.seen["served as truth"] == 0, campaign.wrong
     assert len(campaign.seen) > 2, campaign.seen
 
 
 @pytest.mark.nightly
 def test_flips_all_over_the_file(campaign: Campaign) -> None:
     run_flips(campaign, FLIPS, seed=1)
-    assert campaign.seen["served as truth"] == 0, campaign.wrong
     for outcome in ("harmless", "noticed at a read", "refused at the start", "repaired"):
         assert campaign.seen[outcome] > 2, campaign.seen
 
@@ -166,4 +139,3 @@ def test_flips_all_over_the_file(campaign: Campaign) -> None:
 def test_very_many_flips(campaign: Campaign) -> None:
     flips = int(os.environ.get("KVSTORE_LMDB_FLIPS", "3000"))
     run_flips(campaign, flips, seed=2)
-    assert campaign.seen["served as truth"] == 0, campaign.wrong

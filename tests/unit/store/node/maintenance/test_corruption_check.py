@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import re
 from functools import partial
 from pathlib import Path
@@ -107,7 +108,7 @@ async def test_matches_are_counted_and_a_member_that_differs_is_repaired(
         await leader.maintenance.corruption_checker.run()
         assert counted(leader) == (2, 0)
         damage(others[1], place)
-        await runtime_of(others[1]).snapshots.make()
+        snapshot = await runtime_of(others[1]).snapshots.make()
         with caplog.at_level(logging.CRITICAL):
             await leader.maintenance.corruption_checker.run()
         assert counted(leader) == (3, 0)
@@ -116,7 +117,7 @@ async def test_matches_are_counted_and_a_member_that_differs_is_repaired(
         first, last = int(found[1]), int(found[2])
         assert first <= place + 2 <= last <= first + 4
         await expect_repair(nodes, others[1])
-        assert list(tmp_path.glob(f"{others[1].config.name}/member/snap/*.damaged"))
+        assert any(name.endswith(".damaged") for name in os.listdir(snapshot.path.parent))
 
 
 @on_loop
