@@ -77,7 +77,7 @@ class CommitGuard:
             raw.commit()
             transaction = self._last.transaction + 1
             meta = self._meta(transaction)
-            if self._checksums.format.meta(meta).transaction == transaction:  # unless it was empty
+            if self._checksums.format.meta(meta)[0] == transaction:  # unless it was empty
                 self._last = CommitPages(self._checksums, meta, self._last)
 
     def raise_earlier_failure(self) -> None:

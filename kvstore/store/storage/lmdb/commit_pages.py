@@ -15,17 +15,18 @@ The overflow pages of a table need no checksum here, because each belongs to one
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
 from typing import Final
 
 from kvstore.store.storage.lmdb.engine import table_name
 from kvstore.store.storage.lmdb.page_checksums import PageChecksums
 from kvstore.store.storage.lmdb.page_format import PageFormat, Tree
 
-_EMPTY: Final = Tree(0, 0)
+_EMPTY: Final[Tree] = (0, 0)
 _LEAVES: Final = 1
 _OVERFLOW: Final = 0
 """The lowest levels of a tree. Levels count upward, because a tree grows at its root."""
+_CACHED_BRANCHES_MAX: Final = 1024
+"""The number of branch pages whose children stay decoded until a commit replaces them."""
 
 
 class CommitPages:
@@ -45,6 +46,9 @@ class CommitPages:
         self._main_pages: list[int] = []
         """The pages of the main database, which has the record of each table."""
         self._tables: dict[str, Tree] = {}
+        self._last_path: tuple[str, bytes, bytes | None, list[int]] = "", b"", None, []
+        """The database, bounds and pages of the last leaf, which the next read often needs too."""
+        self._branches: dict[int, list[int]] = {} if before is None else before._branches
         try:
             self._add_pages(before)
         except (IndexError, UnicodeDecodeError, struct.error) as error:
@@ -56,19 +60,31 @@ class CommitPages:
         Returns the lowest key that belongs on a later leaf, or None if there is none.
         """
         self.verify_table_records()
-        tree = self._tables[database]
-        return self._verify_subtree(tree.root, tree.depth, low, high) if tree.depth else None
+        end = self.verify_leaf(database, low)[1]
+        while end is not None and (high is None or end <= high):
+            end = self.verify_leaf(database, end)[1]
+        return end
 
-    def leaf_start(self, database: str, key: bytes) -> bytes:
-        """Returns the lowest key that belongs on the same leaf as `key`."""
-        tree, start = self._tables[database], b""
-        number = tree.root
-        for _ in range(tree.depth - _LEAVES):
-            page = self._checksums.verified(number, self.transaction)
-            if index := self._format.search(page, key):
-                start = self._format.key(page, index)
-            number = self._format.child(page, index)
-        return start
+    def verify_leaf(self, database: str, key: bytes) -> tuple[bytes, bytes | None]:
+        """Verifies the pages from the root to the leaf on which `key` belongs.
+
+        Returns the lowest key that belongs on that leaf, and the lowest that belongs on the next.
+        """
+        checksums, transaction = self._checksums, self.transaction
+        last_database, start, end, path = self._last_path
+        if database == last_database and start <= key and (end is None or key < end):
+            for number in path:
+                checksums.verified(number, transaction)
+            return start, end
+        depth, number = self._tables[database]
+        start, end, path = b"", None, []
+        for level in range(depth, _OVERFLOW, -1):
+            page = checksums.verified(number, transaction)
+            path.append(number)
+            if level > _LEAVES:
+                number, start, end = self._format.search(page, key, start, end)
+        self._last_path = database, start, end, path
+        return start, end
 
     def verify_table_records(self) -> None:
         """Verifies the pages that have each table's root and number of records."""
@@ -84,28 +100,13 @@ class CommitPages:
         """Verifies every page that has a checksum."""
         self.verify_table_records()
         self.verify_free_list()
-        for tree in self._tables.values():
-            numbers = {tree.root}
-            for level in range(tree.depth, _OVERFLOW, -1):
-                pages = self._checksums.read_verified(numbers, self.transaction)
-                numbers = self._children(pages, level, _LEAVES)
-
-    def _verify_subtree(
-        self, number: int, level: int, low: bytes, high: bytes | None
-    ) -> bytes | None:
-        page = self._checksums.verified(number, self.transaction)
-        if level == _LEAVES:
-            return None
-        page_format = self._format
-        index, count = page_format.search(page, low), page_format.count(page)
-        while True:
-            end = self._verify_subtree(page_format.child(page, index), level - 1, low, high)
-            index += 1
-            if end is not None or index == count:
-                return end
-            end = page_format.key(page, index)
-            if high is not None and high < end:
-                return end
+        for depth, root in self._tables.values():
+            numbers = {root}
+            for level in range(depth, _OVERFLOW, -1):
+                pages, numbers = self._checksums.all_verified(numbers, self.transaction), set()
+                for _, page in pages:
+                    if level > _LEAVES:
+                        numbers.update(self._format.children(page))
 
     def _add_pages(self, before: CommitPages | None) -> None:
         old_main = old_free_list = _EMPTY
@@ -133,28 +134,28 @@ class CommitPages:
         Returns both kinds.
         """
         checksums, transaction = self._checksums, self.transaction
+        (old_depth, old_root), (new_depth, new_root) = old, new
         changed: set[int] = set()
         old_pages: set[int] = set()
         new_pages: set[int] = set()
-        for level in range(max(old.depth, new.depth), lowest - 1, -1):
-            if level == old.depth > 0:
-                old_pages.add(old.root)
-            if level == new.depth > 0:
-                new_pages.add(new.root)
-            different = old_pages ^ new_pages
-            changed |= different
-            replaced = (checksums.verified(each, transaction - 1) for each in different & old_pages)
-            added = checksums.add(different & new_pages, transaction)
-            old_pages = self._children(replaced, level, lowest)
-            new_pages = self._children(added, level, lowest)
+        for level in range(max(old_depth, new_depth), lowest - 1, -1):
+            if level == old_depth > 0:
+                old_pages.add(old_root)
+            if level == new_depth > 0:
+                new_pages.add(new_root)
+            replaced, added = old_pages - new_pages, new_pages - old_pages
+            changed.update(replaced, added)
+            old_pages, new_pages = set(), set()
+            for number, page in checksums.all_verified(replaced, transaction - 1):
+                if level > lowest:
+                    old_pages.update(self._branches.pop(number, None) or self._below(page, level))
+            for number, page in checksums.add(added, transaction):
+                if level > lowest:
+                    if len(self._branches) >= _CACHED_BRANCHES_MAX:
+                        self._branches.clear()
+                    children = self._branches[number] = self._below(page, level)
+                    new_pages.update(children)
         return changed
 
-    def _children(self, pages: Iterable[bytes], level: int, lowest: int) -> set[int]:
-        """Consumes the pages of one level, and returns those of the next, down to `lowest`."""
-        children: set[int] = set()
-        for page in pages:
-            if level > _LEAVES:
-                children.update(self._format.children(page))
-            elif level > lowest:
-                children.update(self._format.overflow_pages(page))
-        return children
+    def _below(self, page: bytes, level: int) -> list[int]:
+        return self._format.children(page) if level > _LEAVES else self._format.overflow_pages(page)

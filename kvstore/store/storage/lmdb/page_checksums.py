@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -18,6 +18,9 @@ from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.lmdb.page_format import PageFormat
 
 _checksum: Final = xxh3_64_intdigest
+_MAPPED_PAGES_MAX: Final = 4096
+"""More pages are read from the file, which lets other threads run and keeps them out of the
+process's resident size."""
 _READ_PAGES_MAX: Final = 256
 _SKIPPED_PAGES_MAX: Final = 4
 """Pages are read in runs, which may include short gaps, because a call costs as much as these."""
@@ -35,6 +38,7 @@ class PageChecksums:
         self._path: Final = path
         self._fd: Final = fd
         self._page_bytes: Final = page_format.page_bytes
+        self._file_pages = 0
         self._checksums: Final = array("Q")
         self._written_in: Final = array("Q")
 
@@ -47,31 +51,42 @@ class PageChecksums:
         """Returns a page, which must be as it was after `transaction`."""
         start = number * self._page_bytes
         page: bytes = self.memory[start : start + self._page_bytes]
-        self._verify(number, page, transaction)
+        if _checksum(page) != self._checksums[number] or self._written_in[number] > transaction:
+            self._reject(number, transaction)
         return page
 
-    def read_verified(self, numbers: set[int], transaction: int) -> Iterator[bytes]:
-        """Like `verified`, for pages that need not become resident in this process."""
-        for number, page in self._read(numbers):
-            self._verify(number, page, transaction)
-            yield page
+    def all_verified(self, numbers: set[int], transaction: int) -> Iterator[tuple[int, bytes]]:
+        """Like `verified`, but yields many pages with their numbers."""
+        for number, page in self._pages(numbers):
+            if _checksum(page) != self._checksums[number] or self._written_in[number] > transaction:
+                self._reject(number, transaction)
+            yield number, page
 
-    def add(self, numbers: set[int], transaction: int) -> Iterator[bytes]:
+    def add(self, numbers: set[int], transaction: int) -> Iterator[tuple[int, bytes]]:
         """Computes the checksums of pages that `transaction` has written, and yields them."""
-        for number, page in self._read(numbers):
-            if number >= len(self._checksums):
-                more = array("Q", [0]) * (number + _READ_PAGES_MAX - len(self._checksums))
-                self._written_in.extend(more)
-                self._checksums.extend(more)
+        if numbers and (last := max(numbers)) >= self._file_pages:
+            # Reading a mapped page beyond the end of the file would end the process.
+            self._file_pages = os.fstat(self._fd).st_size // self._page_bytes
+            if last >= self._file_pages:
+                self.fail(f"page {last}", "it is beyond the end of the file")
+            more = array("Q", [0]) * (self._file_pages - len(self._checksums))
+            self._written_in.extend(more)
+            self._checksums.extend(more)
+        for number, page in self._pages(numbers):
             self._checksums[number] = _checksum(page)
             self._written_in[number] = transaction
-            yield page
+            yield number, page
 
-    def _verify(self, number: int, page: bytes, transaction: int) -> None:
-        if _checksum(page) != self._checksums[number]:
-            self.fail(f"page {number}", "page checksum mismatch")
+    def _reject(self, number: int, transaction: int) -> NoReturn:
         if self._written_in[number] > transaction:
             self.fail(f"page {number}", "it was reused while a transaction was reading it")
+        self.fail(f"page {number}", "page checksum mismatch")
+
+    def _pages(self, numbers: set[int]) -> Iterable[tuple[int, bytes]]:
+        if len(numbers) > _MAPPED_PAGES_MAX:
+            return self._read(numbers)
+        memory, size = self.memory, self._page_bytes
+        return ((number, memory[number * size : (number + 1) * size]) for number in numbers)
 
     def _read(self, numbers: set[int]) -> Iterator[tuple[int, bytes]]:
         size = self._page_bytes

@@ -1,36 +1,24 @@
 """Finds keys, children and records in LMDB pages that are known to be intact.
 
-`pages` describes the format, and verifies pages that may not be. Reads search branch pages here, so
-numbers are assembled from their little-endian bytes, which is native code in the compiled build.
+`pages` describes the format, and verifies pages that may not be.
 """
 
 from __future__ import annotations
 
 import struct
-from typing import Final, NamedTuple
+from typing import Final
 
-_META: Final = struct.Struct("=24x48s48s8xQ")
-_TREE: Final = struct.Struct("=6xH32xQ")
-_NODE: Final = struct.Struct("=IHH")
-_NUMBER: Final = struct.Struct("=Q")
+Tree = tuple[int, int]
+"""A database's number of levels, which is 0 if it is empty, and its root page."""
+
+_META: Final = struct.Struct("=30xH32xQ6xH32xQ8xQ")
+_unpack_tree: Final = struct.Struct("=6xH32xQ").unpack_from
+_unpack_node: Final = struct.Struct("=IHH").unpack_from
+_unpack_child: Final = struct.Struct("=I").unpack_from
+_unpack_number: Final = struct.Struct("=Q").unpack_from
 _NODE_BYTES: Final = 8
 _BIG_VALUE: Final = 1
 _LEAF: Final = 2
-
-
-class Tree(NamedTuple):
-    """A database's number of levels, which is 0 if it is empty, and its root page."""
-
-    depth: int
-    root: int
-
-
-class Meta(NamedTuple):
-    """The content of a meta page."""
-
-    transaction: int
-    free_list: Tree
-    main: Tree
 
 
 class PageFormat:
@@ -45,74 +33,63 @@ class PageFormat:
         self.meta_bytes: Final = self._header_bytes + _META.size
         """The size of the part of a meta page that is used."""
 
-    def meta(self, page: bytes) -> Meta:
-        """Decodes a meta page."""
-        free_list, main, transaction = _META.unpack_from(page, self._header_bytes)
-        return Meta(transaction, _tree(free_list, 0), _tree(main, 0))
+    def meta(self, page: bytes) -> tuple[int, Tree, Tree]:
+        """Returns a meta page's transaction, free list and main database."""
+        free_depth, free_root, depth, root, number = _META.unpack_from(page, self._header_bytes)
+        return number, (free_depth, free_root), (depth, root)
 
-    def count(self, page: bytes) -> int:
-        """Returns the number of nodes in a branch or leaf page."""
-        header = self._header_bytes
-        return ((page[header - 4] | page[header - 3] << 8) + self._base - header) >> 1
+    def search(
+        self, page: bytes, key: bytes, start: bytes, end: bytes | None
+    ) -> tuple[int, bytes, bytes | None]:
+        """Returns the child of a branch page on which `key` belongs, and that child's bounds.
 
-    def key_offset(self, page: bytes, index: int) -> int:
-        """Returns where a node's key starts in its page."""
-        return self._node(page, index) + _NODE_BYTES
-
-    def key(self, page: bytes, index: int) -> bytes:
-        """Returns a node's key. The first key of a branch page has no meaning."""
-        start = self._node(page, index) + _NODE_BYTES
-        return page[start : start + (page[start - 2] | page[start - 1] << 8)]
-
-    def child(self, page: bytes, index: int) -> int:
-        """Returns the page to which a node of a branch page points."""
-        at = self._node(page, index)
-        return page[at] | page[at + 1] << 8 | page[at + 2] << 16 | page[at + 3] << 24
+        The page's keys are at least `start` and less than `end`.
+        """
+        header, key_offset = self._header_bytes, self._base + _NODE_BYTES
+        first = header >> 1
+        words = memoryview(page).cast("H")
+        low: int = first
+        high: int = ((words[first - 2] + self._base) >> 1) - 1
+        while low < high:
+            middle = (low + high + 1) >> 1
+            at: int = words[middle] + key_offset
+            found = page[at : at + words[(at >> 1) - 1]]
+            if key < found:
+                high, end = middle - 1, found
+            else:
+                low, start = middle, found
+        return _unpack_child(page, words[low] + self._base)[0], start, end
 
     def children(self, page: bytes) -> list[int]:
         """Returns all pages to which a branch page points."""
-        return [self.child(page, index) for index in range(self.count(page))]
-
-    def search(self, page: bytes, key: bytes) -> int:
-        """Returns the index of the node of a branch page below which `key` belongs."""
-        low, high = 0, self.count(page) - 1
-        while low < high:
-            middle = (low + high + 1) >> 1
-            if key < self.key(page, middle):
-                high = middle - 1
-            else:
-                low = middle
-        return low
+        body = page[self._base :]
+        return [_unpack_child(body, at)[0] for at in self._offsets(page)]
 
     def tables(self, page: bytes) -> dict[bytes, Tree]:
         """Returns the databases in a page of the main database, by their stored names."""
-        if not page[self._header_bytes - 6] & _LEAF:
-            return {}
-        return {
-            self.key(page, index): _tree(page, self._value_offset(page, index))
-            for index in range(self.count(page))
-        }
+        tables: dict[bytes, Tree] = {}
+        if page[self._header_bytes - 6] & _LEAF:
+            body = page[self._base :]
+            for at in self._offsets(page):
+                key_bytes: int = _unpack_node(body, at)[2]
+                end = at + _NODE_BYTES + key_bytes
+                tree = _unpack_tree(body, end + (key_bytes & self._key_padding))
+                tables[body[end - key_bytes : end]] = tree
+        return tables
 
     def overflow_pages(self, page: bytes) -> list[int]:
-        """Returns the pages of the values that are too large for their leaf."""
+        """Returns the pages of the values that are too large for their leaf of the free list."""
         pages: list[int] = []
-        for index in range(self.count(page)):
-            size, flags, _ = _NODE.unpack_from(page, self._node(page, index))
+        body = page[self._base :]
+        for at in self._offsets(page):
+            size, flags, key_bytes = _unpack_node(body, at)
             if flags & _BIG_VALUE:
-                (first,) = _NUMBER.unpack_from(page, self._value_offset(page, index))
+                (first,) = _unpack_number(body, at + _NODE_BYTES + key_bytes)
                 last = first + (self._header_bytes + size - 1) // self.page_bytes
                 pages += range(first, last + 1)
         return pages
 
-    def _node(self, page: bytes, index: int) -> int:
-        at = self._header_bytes + 2 * index
-        return self._base + (page[at] | page[at + 1] << 8)
-
-    def _value_offset(self, page: bytes, index: int) -> int:
-        key_bytes = len(self.key(page, index))
-        return self.key_offset(page, index) + key_bytes + (key_bytes & self._key_padding)
-
-
-def _tree(data: bytes, offset: int) -> Tree:
-    depth, root = _TREE.unpack_from(data, offset)
-    return Tree(depth, root)
+    def _offsets(self, page: bytes) -> list[int]:
+        """Returns where the nodes of a branch or leaf page are, in key order."""
+        first, words = self._header_bytes >> 1, memoryview(page).cast("H")
+        return words[first : (words[first - 2] + self._base) >> 1].tolist()

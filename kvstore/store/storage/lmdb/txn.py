@@ -326,7 +326,7 @@ class LmdbReadTxn:
                     break
                 if pages is not None and key < leaf_start:
                     pages.verify_range(spec.name, key, limit)
-                    leaf_start = pages.leaf_start(spec.name, key)
+                    leaf_start = pages.verify_leaf(spec.name, key)[0]
                 limit = key
                 if len(key) <= KEY_BYTES_MAX:
                     yield key, stored[:_PAYLOAD_END]
