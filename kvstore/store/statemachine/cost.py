@@ -19,6 +19,8 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
+from google.protobuf.message import DecodeError
+
 from kvstore.errors import Code, EtcdError
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -28,7 +30,7 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.store.statemachine.command import CommandError, CommandKind
+from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import SLICE_BYTES
 from kvstore.store.statemachine.mvcc import fetch, walk
@@ -286,6 +288,6 @@ def metered_payload(allowance: Cost, kind: int, payload: bytes) -> bytes:
 def read_metered(payload: bytes) -> tuple[Cost, int, bytes]:
     """Decodes a `metered_payload` into (allowance, kind, payload)."""
     if len(payload) < _METERED_HEAD.size or payload[0] not in MEASURED_KINDS:
-        raise CommandError(f"invalid metered command {payload[:32].hex()} (hex)")
+        raise DecodeError(f"invalid metered command {payload[:32].hex()} (hex)")
     kind, *allowance = _METERED_HEAD.unpack_from(payload)
     return Cost(*allowance), kind, payload[_METERED_HEAD.size :]

@@ -200,7 +200,13 @@ class LocalNode:
     # Writes
 
     def write(
-        self, kind: int, payload: bytes, done: Done, principal: Principal | None = None
+        self,
+        kind: int,
+        payload: bytes,
+        done: Done,
+        principal: Principal | None = None,
+        term: int = 0,
+        estimate: object = None,
     ) -> None:
         if self.held_writes is not None:
             self.held_writes.append(lambda: self._write(kind, payload, done, principal))

@@ -60,6 +60,7 @@ def test_command_kind_numbers_are_stable() -> None:
         ("RAISE_REVISION", 14),
         ("JOIN_INCARNATION", 15),
         ("ALLOW_SESSIONS", 16),
+        ("METERED", 17),
         ("AS_USER", 20),
         ("AUTH_CHANGE", 21),
         ("LOGIN", 22),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,9 +12,11 @@ import pytest
 from kvstore.errors import NO_SPACE, EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.registry.health.reserve import submit_health
+from kvstore.store.node.callbacks import awaited
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem, CommandKind
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.sizes import nightly
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import put, running
@@ -97,9 +100,10 @@ async def test_the_reserve_starts_at_the_alarm_and_is_bounded(tmp_path: Path) ->
     async with running(tmp_path, "a", quota_bytes=2 * MIB) as nodes:
         node = nodes.by_name["a"]
         await put(node, b"k", VALUE)
-        # Each of these small entries stores the value again.
+        # Each of these small entries stores the value again. Version 1.1.0 does not measure them.
         copy = rpc_pb2.PutRequest(key=b"k", ignore_value=True).SerializeToString()
-        await asyncio.gather(*(node.write_async(CommandKind.PUT, copy) for _ in range(80)))
+        propose = partial(runtime_of(node).core.write, CommandKind.PUT, copy)
+        await asyncio.gather(*(awaited(propose) for _ in range(80)))
         await until_async(node.status.alarms)
         overshoot_mib = excess_mib(node)
         assert overshoot_mib > 16
