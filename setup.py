@@ -28,7 +28,7 @@ COMPILED = {
     "kvstore/base": "bounded_cache memory protobuf_wire timestamps",
     "kvstore/store/storage": "fault_points",
     "kvstore/store/storage/lmdb": "txn checksummed commit_guard commit_pages page_checksums "
-    "page_format",
+    "page_format leaf_nodes",
     "kvstore/store/storage/wal": "log format index writer",
     "kvstore/store/statemachine": "apply batch command cost estimates write_txn prediction handlers "
     "change_journal leases machine mvcc results tables txn wire",
@@ -37,6 +37,7 @@ COMPILED = {
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
     "kvstore/store/statemachine/znodes": "acls commands estimates paths payloads reads records "
     "transaction",
+    "kvstore/store/backup": "bbolt_pages buckets",
     "kvstore/store/watch": "events hub index",
     "kvstore/store/node": "results applier loop member peer_rpc callbacks stages threads "
     "log_memory",
