@@ -76,8 +76,8 @@ def quota(cluster: ClusterObservation) -> Findings:
         "NOSPACE": f"{_DELETE} If the alarm does not then clear itself, run `kvstore alarm disarm`."
         if all(map(_history_percent, cluster.responding))
         else f"{_RECLAIM} Then run `kvstore alarm disarm`.",
-        "CORRUPT": "Find the corrupt member with `kvstore endpoint hashkv --cluster`, "
-        "and replace it.",
+        "CORRUPT": "Start any members that are down. If the alarm stays, find the corrupt member "
+        "with `kvstore endpoint hashkv --cluster`, and replace it.",
     }
     for alarm in sorted({alarm for alarms in known for alarm in alarms}):
         message = f"the {alarm} alarm is active, so writes are rejected"

@@ -622,18 +622,21 @@ class MemberFiles:
     def stream_backup(self, time_marks: bytes = b"") -> SnapshotStream:
         """Opens a backup stream of the last commit."""
         exported = ExportedStore(self._layout.store, self._clear_stale_readers, time_marks)
-        try:
-            self.store.verify_pages()
-        except BaseException:
-            exported.close()
-            raise
-        return SnapshotStream(exported)
+        return self._verified(SnapshotStream(exported))
 
     def stream_snapshot(self, cluster_id: int) -> LiveSnapshot:
         """Opens a stream of a snapshot of the last commit."""
-        return LiveSnapshot(
-            self._host.start_snapshot(self._layout.store, cluster_id, self._clear_stale_readers)
-        )
+        image = self._host.start_snapshot(self._layout.store, cluster_id, self._clear_stale_readers)
+        return self._verified(LiveSnapshot(image))
+
+    def _verified[T: SnapshotStream](self, stream: T) -> T:
+        """Returns a subprocess's stream, unless the store that it has opened is outdated."""
+        try:
+            self.store.verify_pages()
+        except BaseException:
+            stream.close()
+            raise
+        return stream
 
     def _clear_stale_readers(self) -> None:
         if (store := self._store) is not None:

@@ -15,6 +15,7 @@ The overflow pages of a table need no checksum here, because each belongs to one
 from __future__ import annotations
 
 import struct
+from collections.abc import Container
 from typing import Final
 
 from kvstore.store.storage.lmdb.engine import table_name
@@ -96,11 +97,11 @@ class CommitPages:
         for number in self._free_list_pages:
             self._checksums.verified(number, self.transaction)
 
-    def verify_all(self) -> None:
-        """Verifies every page that has a checksum."""
+    def verify_all(self, skipped: Container[str]) -> None:
+        """Verifies every page that has a checksum, except those of the `skipped` databases."""
         self.verify_table_records()
         self.verify_free_list()
-        for depth, root in self._tables.values():
+        for depth, root in [tree for name, tree in self._tables.items() if name not in skipped]:
             numbers = {root}
             for level in range(depth, _OVERFLOW, -1):
                 pages, numbers = self._checksums.all_verified(numbers, self.transaction), set()

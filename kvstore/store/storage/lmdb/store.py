@@ -261,12 +261,12 @@ class LmdbStore:
         if self._guard is not None:
             with self._kept_open("verifying"), contextlib.closing(self.read()) as txn:
                 self._guard.verify_files()
-                self._verify_all(txn)
+                self._verify_all(txn, [name for name, each in self._tables.items() if each.grows])
 
-    def _verify_all(self, txn: LmdbReadTxn) -> None:
+    def _verify_all(self, txn: LmdbReadTxn, skipped: Sequence[str] = ()) -> None:
         self.check_written()
         if txn.pages is not None:
-            txn.pages.verify_all()
+            txn.pages.verify_all(skipped)
 
     def sync(self) -> None:
         store_point("store.before_final_sync", self._path)
