@@ -78,7 +78,7 @@ class SimHost:
         return self._stores[path]
 
     def start_snapshot(
-        self, path: Path, cluster_id: int, on_end: Callable[[], None]
+        self, path: Path, cluster_id: int, verified: Sequence[str], on_end: Callable[[], None]
     ) -> FramedImage:
         self._engine.verify(path)
         store = self._stores[path]

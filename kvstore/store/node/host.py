@@ -69,11 +69,12 @@ class Host(Protocol):
         """Fills the pages of a closed, verified store. Raises StorageError."""
 
     def start_snapshot(
-        self, path: Path, cluster_id: int, on_end: Callable[[], None]
+        self, path: Path, cluster_id: int, verified: Sequence[str], on_end: Callable[[], None]
     ) -> FramedImage:
         """Starts a verified snapshot of the open store at `path`. Raises StorageError.
 
-        `on_end` is called when it no longer reads the store.
+        It need not verify the `verified` tables again. `on_end` is called when it no longer reads
+        the store.
         """
 
     def worker(self, name: str) -> Worker:
@@ -119,9 +120,9 @@ class OsHost:
         repack(path, stop)
 
     def start_snapshot(
-        self, path: Path, cluster_id: int, on_end: Callable[[], None]
+        self, path: Path, cluster_id: int, verified: Sequence[str], on_end: Callable[[], None]
     ) -> FramedImage:
-        return start_snapshot(path, cluster_id, on_end)
+        return start_snapshot(path, cluster_id, verified, on_end)
 
     def worker(self, name: str) -> Worker:
         return ThreadWorker(name)

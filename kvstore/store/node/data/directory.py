@@ -27,6 +27,7 @@ from kvstore.store.node.leases.deadlines import minimum_ttl_s
 from kvstore.store.node.limits import APPLY_BATCH_ENTRIES, DAMAGED_BYTES_MAX, ENOUGH_FREE_DISK_BYTES
 from kvstore.store.statemachine import StateMachine, StateMachineConfig
 from kvstore.store.statemachine.quota import WHEN_FULL_PERCENT
+from kvstore.store.statemachine.tables import KEYS
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.device_check import require_working_device
 from kvstore.store.storage.disk import Disk
@@ -626,7 +627,11 @@ class MemberFiles:
 
     def stream_snapshot(self, cluster_id: int) -> LiveSnapshot:
         """Opens a stream of a snapshot of the last commit."""
-        image = self._host.start_snapshot(self._layout.store, cluster_id, self._clear_stale_readers)
+        # The index has no overflow pages, so `verify_pages` proves that it is still intact.
+        verified = [KEYS] if self.is_verified else []
+        image = self._host.start_snapshot(
+            self._layout.store, cluster_id, verified, self._clear_stale_readers
+        )
         return self._verified(LiveSnapshot(image))
 
     def _verified[T: SnapshotStream](self, stream: T) -> T:

@@ -6,8 +6,9 @@ snapshot file, so the follower receives the same bytes as if it were sent one.
 
 from __future__ import annotations
 
+import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
 from threading import Thread
@@ -30,13 +31,20 @@ def describe(txn: ReadTxn, cluster_id: int, engine: EngineInfo) -> SnapshotHeade
     return SnapshotHeader(state.applied_index, state.applied_term, conf, cluster_id, engine)
 
 
-def start_snapshot(path: Path, cluster_id: int, on_exit: Callable[[], None]) -> FramedImage:
-    """Starts a snapshot of the store file at `path`. Raises StorageError."""
-    image = ProcessImage(__name__, path, "sending a snapshot", on_exit, b"%d" % cluster_id)
+def start_snapshot(
+    path: Path, cluster_id: int, verified: Sequence[str], on_exit: Callable[[], None]
+) -> FramedImage:
+    """Starts a snapshot of the store file at `path`. Raises StorageError.
+
+    The subprocess skips the `verified` tables, which the caller verifies in a cheaper way.
+    """
+    request = json.dumps([cluster_id, verified]).encode()
+    image = ProcessImage(__name__, path, "sending a snapshot", on_exit, request)
     return FramedImage(parse_header(path, image.metadata), image)
 
 
-def _write_image(path: Path, cluster_id: bytes) -> None:
+def _write_image(path: Path, request: bytes) -> None:
+    cluster_id, verified = json.loads(request)
     with closing(LmdbStore(path, TABLES, read_only=True)) as store, closing(store.read()) as txn:
 
         def copy() -> None:
@@ -45,12 +53,12 @@ def _write_image(path: Path, cluster_id: bytes) -> None:
             except Exception as error:
                 fail(error)
 
-        header = describe(txn, int(cluster_id), store.engine)
+        header = describe(txn, cluster_id, store.engine)
         announce(store.image_bytes(txn), encode_header(header))
         copying = Thread(target=copy)
         copying.start()
         try:
-            verify_in_full(path, TABLES)
+            verify_in_full(path, TABLES, without=verified)
         except Exception as error:
             fail(error)  # The transaction cannot be closed while it is being copied.
         copying.join()

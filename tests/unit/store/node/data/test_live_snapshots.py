@@ -95,17 +95,19 @@ async def test_growing_store_is_released_and_the_follower_still_catches_up(
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("number", [1, _KEYS - 1])
+@pytest.mark.parametrize(
+    "marker", [b"value-1-", b"value-39-", b"k20\0\0"], ids=["leaf", "overflow page", "index"]
+)
 @pytest.mark.parametrize("kind", ["snapshot", "backup"])
 @in_real_time(_SUBPROCESS)
 async def test_stream_of_a_corrupt_store_is_never_complete(
-    tmp_path: Path, kind: str, number: int
+    tmp_path: Path, kind: str, marker: bytes
 ) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await fill(node)
         runtime_of(node).core.applier.flush()
-        files, marker = runtime_of(node).opened.files, b"value-%d-" % number
+        files = runtime_of(node).opened.files
         path, received = files.received_store.with_name("store.mdb"), []
         content = path.read_bytes()
         with path.open("r+b") as file:
