@@ -233,6 +233,10 @@ class RaftNode:
         """Reports that messages to `peer` were lost. A leader probes it before streaming again."""
         replication.report_unreachable(self._state, peer)
 
+    def prefer_snapshot(self, peer: int) -> None:
+        """Requests a snapshot for `peer` in place of its backlog. If it fails, the log is sent."""
+        replication.prefer_snapshot(self._state, peer)
+
     def report_snapshot(self, peer: int, index: int | None) -> None:
         """Reports that a snapshot at `index` was sent to `peer`, or that sending failed (None)."""
         snapshots.report_snapshot(self._state, peer, index)

@@ -23,7 +23,7 @@ from raft.quorum import committed_index
 from raft.reads import confirm
 from raft.state import State
 from raft.transfer import retire_when_known, send_timeout_now_if_caught_up
-from raft.types import Entry, EntryKind
+from raft.types import Entry, EntryKind, Role
 
 __all__ = (
     "append_first_entry",
@@ -33,6 +33,7 @@ __all__ = (
     "flush_appends",
     "handle_append_reply",
     "handle_heartbeat_reply",
+    "prefer_snapshot",
     "report_unreachable",
 )
 
@@ -109,6 +110,13 @@ def _send_append(state: State, peer: int, progress: Progress, *, with_entries: b
         Append(state.id, peer, state.term, prev_index, prev_term, log.commit, entries)
     )
     return True
+
+
+def prefer_snapshot(state: State, peer: int) -> None:
+    """Leader: requests a snapshot for a follower although the log has the entries that it needs."""
+    progress = state.progress.get(peer)
+    if state.role is Role.LEADER and progress and progress.state is ProgressState.REPLICATE:
+        _request_snapshot(state, peer, progress)
 
 
 def _request_snapshot(state: State, peer: int, progress: Progress) -> None:

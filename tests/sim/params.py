@@ -393,6 +393,8 @@ def _members(params: Params, rng: Prng) -> None:
     if rng.fork("live snapshots").chance(1, 2):
         # Otherwise simulated stores are too small to be streamed.
         params.bounds["kvstore.store.node.data.snapshot_sending.LIVE_SNAPSHOT_MIN_BYTES"] = 0
+    if rng.fork("preferred snapshots").chance(1, 4):
+        params.bounds["kvstore.store.node.data.snapshot_sending.REPLAY_COST_BYTES_MIN"] = 0
     params.slow_disk_per_mille = rng.pick((0, 0, 5, 50))
     params.watch_progress_interval_s = rng.pick((0.5, 5.0, 600.0))
     params.hash_check_s = rng.pick((1.0, 10.0))

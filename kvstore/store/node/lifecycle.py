@@ -463,6 +463,13 @@ class MemberRuntime:
                 raft.compact_log(min(fetch.last, raft.applied_index))
                 self.loop.fetched(fetch, [])
 
+        def skip() -> None:
+            self.core.raft.prefer_snapshot(fetch.peer)
+            self.loop.fetched(fetch, [])
+
+        if self.sender.is_faster_than_log(fetch):
+            self._loop.call_soon(skip)
+            return
         self.log_reads.submit(lambda: reader.read(fetch.first, fetch.last, fetch.max_bytes), report)
 
     def begin_install(self, persist: Persist) -> None:

@@ -256,6 +256,11 @@ checked. Beyond it, the rest is spooled to a file, so that the store can reuse p
 LIVE_SNAPSHOT_MIN_BYTES = 16 * 1024**2
 """The smallest store that is streamed to a follower. Writing a snapshot file of a smaller one is
 faster than starting a subprocess."""
+REPLAYED_ENTRY_COST_BYTES = 4096
+REPLAYED_BYTE_COST = 2
+"""The snapshot bytes that take as long as replaying one entry, and one byte of the log."""
+REPLAY_COST_BYTES_MIN = 256 * 1024**2
+"""A follower always replays a backlog up to this cost, which takes a few seconds."""
 DELAYED_WRITE_S = 0.025
 THROTTLED_STREAM_BYTES_PER_S = 128 * 1024**2
 """While an entry waits longer than this to be applied, each stream is limited to this rate."""

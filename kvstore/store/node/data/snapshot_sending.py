@@ -1,4 +1,4 @@
-"""Sends snapshots to followers that have fallen behind the WAL.
+"""Sends snapshots to followers that have fallen behind the WAL, or far behind its end.
 
 A large store is streamed as it is, so the leader writes nothing, and copying, verifying and sending
 overlap. A snapshot file is sent if the store is small, or if the previous stream failed on this
@@ -21,14 +21,20 @@ from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.store_replacement import StoreSwaps
 from kvstore.store.node.data.store_streams import StoreStreams
 from kvstore.store.node.data.stream_pacing import StreamPacer
-from kvstore.store.node.limits import LIVE_SNAPSHOT_MIN_BYTES, SNAPSHOT_SEND_RETRY_S
+from kvstore.store.node.limits import (
+    LIVE_SNAPSHOT_MIN_BYTES,
+    REPLAY_COST_BYTES_MIN,
+    REPLAYED_BYTE_COST,
+    REPLAYED_ENTRY_COST_BYTES,
+    SNAPSHOT_SEND_RETRY_S,
+)
 from kvstore.store.node.member import MemberCore
 from kvstore.store.node.threads import Worker
 from kvstore.store.node.transport import PeerTransport
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
 from kvstore.store.storage.snapshot_stream import FileImage, SnapshotStream
 from raft.errors import RaftError
-from raft.types import SnapshotMeta
+from raft.types import Fetch, SnapshotMeta
 
 _LOG = logging.getLogger(__name__)
 
@@ -67,8 +73,21 @@ class SnapshotSender:
         self._runtime = runtime
         self._files = runtime.opened.files
         self._sends: dict[int, asyncio.Task[None]] = {}
+        self._replayed_to: dict[int, int] = {}
+        """For each follower, the last index when its latest transfer ended. It replays the log up
+        to there, so that it makes progress even if transfers are slow or fail."""
         self._failed_streams: set[int] = set()
         """The followers that are sent a file on the next attempt."""
+
+    def is_faster_than_log(self, fetch: Fetch) -> bool:
+        """Returns whether a follower that needs these entries catches up sooner by a snapshot."""
+        runtime = self._runtime
+        if fetch.peer == runtime.member_id or fetch.first <= self._replayed_to.get(fetch.peer, 0):
+            return False
+        entries = runtime.core.raft.applied_index - fetch.first
+        size_bytes = runtime.opened.wal.size_bytes_since(fetch.first)
+        cost_bytes = entries * REPLAYED_ENTRY_COST_BYTES + size_bytes * REPLAYED_BYTE_COST
+        return cost_bytes > max(self._files.store_sizes().in_use_bytes, REPLAY_COST_BYTES_MIN)
 
     async def stop(self) -> None:
         """Cancels the transfers in progress."""
@@ -104,6 +123,7 @@ class SnapshotSender:
             await asyncio.sleep(SNAPSHOT_SEND_RETRY_S)
         # Do this first, because Raft may request the next snapshot as soon as it knows the outcome.
         del self._sends[peer_id]
+        self._replayed_to[peer_id] = runtime.core.raft.last_index
         runtime.core.raft.report_snapshot(peer_id, sent)
         runtime.loop.wake()
 

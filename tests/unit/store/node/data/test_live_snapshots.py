@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -126,6 +127,40 @@ async def test_stream_of_a_corrupt_store_is_never_complete(
         assert not received or sum(received) < 0
         with path.open("r+b") as file:
             file.write(content)
+
+
+@pytest.mark.parametrize(
+    ("min_cost_bytes", "is_refused", "is_installed"),
+    [(0, False, True), (0, True, False), (1 << 30, False, False)],
+)
+@pytest.mark.integration
+@in_real_time(_SUBPROCESS)
+async def test_long_backlog_is_replaced_by_a_snapshot_unless_that_fails(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    min_cost_bytes: int,
+    is_refused: bool,
+    is_installed: bool,
+) -> None:
+    caplog.set_level(logging.INFO)
+    monkeypatch.setattr(snapshot_sending, "REPLAY_COST_BYTES_MIN", min_cost_bytes)
+    async with running(tmp_path, "a", "b", "c", snapshot_catchup_entries=10) as nodes:
+        leader = await nodes.leader()
+        behind = next(node for node in nodes.by_name.values() if node is not leader)
+        await behind.stop()
+        for _ in range(200):
+            await put(leader, b"k")
+        if is_refused:
+            monkeypatch.setattr(runtime_of(leader).peers, "send_snapshot", refuse)
+        back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
+        await until_async(lambda: back.revision == leader.revision)
+        assert ("installed snapshot" in caplog.text) is is_installed
+        assert caplog.text.count("sending snapshot") == (min_cost_bytes == 0)
+
+
+async def refuse(*_arguments: object) -> bool:
+    return False
 
 
 @on_loop
