@@ -29,8 +29,8 @@ COMPILED = {
     "kvstore/store/storage": "fault_points",
     "kvstore/store/storage/lmdb": "txn checksummed",
     "kvstore/store/storage/wal": "log format index writer",
-    "kvstore/store/statemachine": "apply batch command cost estimates write_txn prediction handlers "
-    "change_journal leases machine mvcc results tables txn wire",
+    "kvstore/store/statemachine": "apply batch command cost estimates write_txn prediction "
+    "handlers change_journal leases machine mvcc results tables txn wire",
     "kvstore/store/statemachine/compaction": "sweep key_sweep dead_ranges overwritten",
     "kvstore/store/statemachine/reads": "folder_cache key_counts range_cache ranges view",
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",

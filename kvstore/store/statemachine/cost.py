@@ -10,8 +10,8 @@ it again just before applying it, and rejects it without any change if it exceed
 
 The meter thus decides the outcome of entries. **Its rules must never change**, and it counts only
 what is the same on all members: the live keys and their sizes. It charges both branches of a
-transaction, so it needs to evaluate no compare. Deleting a key is free, because a key can be
-deleted only once.
+transaction, so it needs to evaluate no compare. Deleting a key is free, so that a delete of any
+size is possible.
 """
 
 from __future__ import annotations
@@ -121,7 +121,8 @@ class CostMeter:
         self._limit = limit
         self._max_skipped = max_skipped
         self._extents: dict[tuple[bytes, bytes, int, bool], Extent] = {}
-        self._deletes: list[DeleteRangeRequest] = []
+        self.free_deletes: list[DeleteRangeRequest] = []
+        """The request's range deletes that return no values."""
         self._written = Extent()
         """The request's puts so far. Any of its later reads may find them."""
         self._slice_bytes = 0
@@ -151,7 +152,11 @@ class CostMeter:
     def measure(self, request: TxnRequest) -> Job[None]:
         """Adds the cost of a transaction."""
         yield from self._txn(request)
-        for delete in overlapping_deletes(self._deletes):
+        yield from self.measure_deletes(overlapping_deletes(self.free_deletes))
+
+    def measure_deletes(self, deletes: list[DeleteRangeRequest]) -> Job[None]:
+        """Adds the work of finding the keys of range deletes."""
+        for delete in deletes:
             if self.is_exceeded:
                 return
             yield from self._read(delete.key, delete.range_end, with_values=False)
@@ -220,7 +225,7 @@ class CostMeter:
             self.memory_bytes += found.keys * _KEY_MEMORY_BYTES + found.pair_bytes
         elif delete.range_end:
             self.work_bytes += _SCAN_WORK_BYTES
-            self._deletes.append(delete)
+            self.free_deletes.append(delete)
 
     def _count_operation(self) -> bool:
         """Charges one operation. Returns whether it is time to yield."""

@@ -13,8 +13,8 @@ from kvstore.store.statemachine.cost import overlapping_deletes
 from kvstore.store.statemachine.quota import put_cost
 
 DIRECT_VALUES: Final = 16
-_LOCAL_VALUES: Final = 128
-_LOCAL_RANGES: Final = 2
+_BOUNDED_VALUES: Final = 128
+_BOUNDED_RANGES: Final = 2
 _CLASSIFIED_OPERATIONS: Final = 1024
 """The limits of the cost classes. A lock may read one range in both branches."""
 
@@ -35,9 +35,9 @@ class CostClass(Enum):
 
     DIRECT = auto()
     """It reads only a few values."""
-    LOCAL = auto()
-    """It scans a range or reads many values, but only for a limited result. Only the member that
-    responds does that."""
+    BOUNDED = auto()
+    """It deletes ranges, which passes each key once, or it reads for a limited result, which only
+    the member that responds does."""
     OPEN = auto()
     """Anything else."""
 
@@ -48,7 +48,8 @@ class Classification(NamedTuple):
     cost_class: CostClass
     estimate: Estimate | None
     """None if the request must be measured, whatever its ranges contain."""
-    ranges: list[RangeRequest]
+    ranges: list[tuple[bytes, bytes]]
+    """The key and range end of each range that it reads or deletes."""
 
 
 _OPEN: Final = Classification(CostClass.OPEN, None, [])
@@ -67,7 +68,7 @@ def classify(request: TxnRequest) -> Classification:
         compared_values += compare.target == Compare.VALUE
 
     values = growth_bytes = 0
-    ranges: list[RangeRequest] = []
+    reads: list[RangeRequest] = []
     deletes: list[DeleteRangeRequest] = []
     for operation in success[:] + failure[:]:
         kind = operation.WhichOneof("request")
@@ -85,7 +86,7 @@ def classify(request: TxnRequest) -> Classification:
                 return _OPEN
             else:
                 values += max(read.limit, 0)
-                ranges.append(read)
+                reads.append(read)
         elif kind == "request_delete_range":
             delete = operation.request_delete_range
             if not delete.range_end:
@@ -97,11 +98,13 @@ def classify(request: TxnRequest) -> Classification:
         elif kind == "request_txn":
             return _OPEN
 
-    if compared_values > DIRECT_VALUES or values > _LOCAL_VALUES or len(ranges) > _LOCAL_RANGES:
+    if compared_values > DIRECT_VALUES or values > _BOUNDED_VALUES or len(reads) > _BOUNDED_RANGES:
         return _OPEN
     if overlapping_deletes(deletes):
         return _OPEN
-    if compared_values + values > DIRECT_VALUES:
-        return Classification(CostClass.LOCAL, None, ranges)
+    ranges = [(each.key, each.range_end) for each in reads]
+    ranges += [(each.key, each.range_end) for each in deletes]
+    if compared_values + values > DIRECT_VALUES or any(each.revision for each in reads):
+        return Classification(CostClass.BOUNDED, None, ranges)
     estimate = Estimate(growth_bytes, compared_values + values)
-    return Classification(CostClass.LOCAL if ranges else CostClass.DIRECT, estimate, ranges)
+    return Classification(CostClass.BOUNDED if ranges else CostClass.DIRECT, estimate, ranges)

@@ -180,9 +180,10 @@ USUAL = {
 @pytest.mark.parametrize("name", USUAL)
 def test_usual_requests_need_no_allowance(name):
     cost_class, estimate, ranges = classify(USUAL[name])
-    assert cost_class is (CostClass.LOCAL if name == "a lock" else CostClass.DIRECT)
+    has_ranges = name in ("a lock", "deleting prefixes")
+    assert cost_class is (CostClass.BOUNDED if has_ranges else CostClass.DIRECT)
     assert isinstance(estimate, Estimate)
-    assert len(ranges) == (2 if name == "a lock" else 0)
+    assert len(ranges) == (2 if has_ranges else 0)
 
 
 @pytest.mark.parametrize(

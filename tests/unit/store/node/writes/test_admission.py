@@ -14,6 +14,7 @@ from kvstore.pb.rpc_pb2 import (
     AuthUserGrantRoleRequest,
     Compare,
     DeleteRangeRequest,
+    LeaseRevokeRequest,
     PutRequest,
     TxnRequest,
     TxnResponse,
@@ -32,7 +33,7 @@ from kvstore.store.statemachine.features import BASELINE, METERED_WRITES
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import get, put, running
+from tests.unit.store.node.nodes import get, grant, put, running
 
 pytestmark = pytest.mark.integration
 
@@ -170,9 +171,32 @@ async def test_expensive_writes_take_turns_and_others_do_not_wait_for_them(tmp_p
             await asyncio.sleep(0)
         await put(node, b"other")
         await txn(node, {"request_put": {"key": b"other", "ignore_value": True}})
-        assert len(finished) < 20
+        assert len(finished) < 40, "the cheap writes waited for all earlier ones"
         await copying
         assert (await get(node, b"a/0")).kvs[0].version == 41
+
+
+@pytest.mark.parametrize("kind", [CommandKind.DELETE_RANGE, CommandKind.LEASE_REVOKE])
+@on_loop
+async def test_deleting_many_keys_waits_for_its_turn_but_needs_no_allowance(tmp_path, kind):
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        lease = await grant(node, 600)
+        await txn(
+            node, *({"request_put": {"key": b"a/%d" % n, "lease": lease}} for n in range(1000))
+        )
+        work = node.admission.work
+        work.add(work.large_limit_bytes)
+        request = DeleteRangeRequest(**PREFIX)
+        if kind is CommandKind.LEASE_REVOKE:
+            request = LeaseRevokeRequest(ID=lease)
+        deleting = asyncio.ensure_future(node.write_async(kind, request.SerializeToString()))
+        await until_async(lambda: work.waiting)
+        assert (await get(node, count_only=True, **PREFIX)).count == 1000
+        work.add(-work.large_limit_bytes)
+        await deleting
+        assert (await get(node, count_only=True, **PREFIX)).count == 0
+        assert METERED_WRITES not in node.machine.features
 
 
 @on_loop
