@@ -30,8 +30,8 @@ COMPILED = {
     "kvstore/store/storage/lmdb": "txn checksummed commit_guard commit_pages page_checksums "
     "page_format leaf_nodes",
     "kvstore/store/storage/wal": "log format index writer",
-    "kvstore/store/statemachine": "apply batch command cost estimates write_txn prediction handlers "
-    "change_journal leases machine mvcc results tables txn wire",
+    "kvstore/store/statemachine": "apply batch command cost estimates write_txn prediction "
+    "handlers change_journal leases machine mvcc results tables txn wire",
     "kvstore/store/statemachine/compaction": "sweep key_sweep dead_ranges overwritten",
     "kvstore/store/statemachine/reads": "folder_cache key_counts range_cache ranges view",
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
