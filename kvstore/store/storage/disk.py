@@ -90,7 +90,7 @@ class Disk(Protocol):
         """Durably unlinks a file and returns a function that gradually frees its space.
 
         Call the function once, at any time and from any thread. It does nothing if the file did not
-        exist.
+        exist. Like `unlink`, it leaves the content to other links and to readers.
         """
 
     def sync_dir(self, path: Path) -> None:
@@ -264,9 +264,13 @@ class ThrottledFile(OsFile):
     def free_space(self) -> None:
         """Frees an unlinked file's space by truncating it step by step, then closes it.
 
-        If the process exits first, the kernel frees the rest.
+        If the process exits first, the kernel frees the rest. It also frees a file that has another
+        link or reader, once the last of them is gone.
         """
         with closing(self):
+            with _as_disk_error("fstat", self.path):
+                if os.fstat(self._fd).st_nlink or _is_open_elsewhere(self._fd):
+                    return
             for size in range(self.size() - THROTTLED_FREE_BYTES, 0, -THROTTLED_FREE_BYTES):
                 if self._canceled.is_set():
                     return
@@ -350,6 +354,10 @@ class OsDisk:
             fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         except FileNotFoundError:
             return lambda: None
+        except PermissionError:  # A backup has made its link, and thus the file, read-only.
+            self.unlink(path)
+            self.sync_dir(path.parent)
+            return lambda: None
         except OSError as error:
             raise DiskError.of("opening the file", path, error) from error
         file = ThrottledFile(path, fd, self._bulk_canceled, sync=self._sync)
@@ -402,6 +410,20 @@ def _set_direct_io(fd: int, enable: bool) -> bool:
     except OSError:
         return False
     return enable and direct != 0
+
+
+def _is_open_elsewhere(fd: int) -> bool:
+    """Returns whether the file has another descriptor, if the system can tell.
+
+    Linux grants a write lease only on a file that has none.
+    """
+    if hasattr(fcntl, "F_SETLEASE"):
+        try:
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        except OSError as error:
+            return error.errno == errno.EAGAIN
+    return False
 
 
 def _reserve(fd: int, size_bytes: int) -> None:

@@ -6,6 +6,7 @@ import errno
 import fcntl
 import mmap
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -256,7 +257,7 @@ def test_bulk_io_is_canceled_at_shutdown(disk: OsDisk, tmp_path: Path) -> None:
 
 def test_detached_file_is_unlinked_and_freed_later(disk: OsDisk, tmp_path: Path) -> None:
     (tmp_path / "f").write_bytes(bytes(3 * THROTTLED_FREE_BYTES + 5))
-    held = os.open(tmp_path / "f", os.O_RDONLY)
+    held = os.open(tmp_path / "f", os.O_PATH)
     free_space = disk.detach(tmp_path / "f")
     assert not disk.exists(tmp_path / "f")
     assert os.fstat(held).st_size == 3 * THROTTLED_FREE_BYTES + 5
@@ -264,6 +265,26 @@ def test_detached_file_is_unlinked_and_freed_later(disk: OsDisk, tmp_path: Path)
     assert os.fstat(held).st_size < THROTTLED_FREE_BYTES
     os.close(held)
     disk.detach(tmp_path / "f")()  # a missing file is a no-op
+
+
+@pytest.mark.parametrize("link", [os.link, os.symlink])
+def test_detaching_one_name_leaves_the_content_to_another(
+    disk: OsDisk, tmp_path: Path, link: Callable[[Path, Path], None]
+) -> None:
+    content = os.urandom(3 * THROTTLED_FREE_BYTES)
+    (tmp_path / "kept").write_bytes(content)
+    link(tmp_path / "kept", tmp_path / "f")
+    disk.detach(tmp_path / "f")()
+    assert not disk.exists(tmp_path / "f")
+    assert (tmp_path / "kept").read_bytes() == content
+
+
+def test_detaching_leaves_the_content_to_a_reader(disk: OsDisk, tmp_path: Path) -> None:
+    content = os.urandom(3 * THROTTLED_FREE_BYTES)
+    (tmp_path / "f").write_bytes(content)
+    with (tmp_path / "f").open("rb") as reader:
+        disk.detach(tmp_path / "f")()
+        assert reader.read() == content
 
 
 def test_detach_failure_names_operation(
