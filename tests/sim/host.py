@@ -59,8 +59,8 @@ class SimHost:
         self.verify_content(path, None)
         return True
 
-    def repack(self, path: Path, stop: Callable[[], bool]) -> None:
-        """Does nothing, because simulated stores have no pages."""
+    def repack(self, path: Path, target: Path, stop: Callable[[], bool]) -> None:
+        raise AssertionError("simulated stores have no partly filled pages")
 
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
         self._engine.verify(path)

@@ -9,3 +9,8 @@ from kvstore.store.node.node import Node
 def runtime_of(node: Node) -> MemberRuntime:
     """Returns the components of a node. Raises AttributeError if it has not opened its files."""
     return node._runtime
+
+
+def report_free_space(node: Node, size_bytes: int) -> None:
+    """Makes the disks of one member report this much free space from now on."""
+    runtime_of(node).opened.files.disk.free_bytes = lambda _path: size_bytes

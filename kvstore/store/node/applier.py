@@ -22,6 +22,7 @@ that the sweep can catch up.
 from __future__ import annotations
 
 import logging
+import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import chain, islice
@@ -159,6 +160,8 @@ class Applier:
         """Flushes pending responses to clients. If None, responding before the apply is
         pointless."""
         self._paused = False
+        self.max_file_bytes = sys.maxsize
+        """No batch begins while the store file is larger (see `disk_space`)."""
         self._batch_bytes = 0
         self._applied_in_tick = False
         self.recorded: list[Entry] | None = None
@@ -178,11 +181,15 @@ class Applier:
         return self._flush_due or (bool(self._queue) and self._may_begin)
 
     @property
+    def is_held(self) -> bool:
+        """Whether the store must not be written to, because its file may not grow."""
+        return self.machine.file_bytes > self.max_file_bytes
+
+    @property
     def _may_begin(self) -> bool:
         """Whether a batch may begin. One whose clients have their responses cannot be delayed."""
         return not self._paused and not (
-            self._applied_in_tick
-            and self.machine.is_sweep_behind(1)
+            (self.is_held or (self._applied_in_tick and self.machine.is_sweep_behind(1)))
             and not self.has_early_responses
         )
 

@@ -63,8 +63,8 @@ class Host(Protocol):
         A long check also calls `meanwhile`, and ignores its StorageError.
         """
 
-    def repack(self, path: Path, stop: Callable[[], bool]) -> None:
-        """Fills the pages of a closed, verified store. Raises StorageError."""
+    def repack(self, path: Path, target: Path, stop: Callable[[], bool]) -> None:
+        """Copies a verified store into full pages. Raises StorageError."""
 
     def worker(self, name: str) -> Worker:
         """Starts a thread for blocking work, which reports its results to the calling event
@@ -105,8 +105,8 @@ class OsHost:
     def verify_for_start(self, path: Path, meanwhile: Callable[[], None]) -> bool:
         return verify_for_start(path, TABLES, meanwhile)
 
-    def repack(self, path: Path, stop: Callable[[], bool]) -> None:
-        repack(path, stop)
+    def repack(self, path: Path, target: Path, stop: Callable[[], bool]) -> None:
+        repack(path, target, stop)
 
     def worker(self, name: str) -> Worker:
         return ThreadWorker(name)

@@ -20,6 +20,7 @@ from kvstore.base.metrics import Metrics
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.bootstrap import OpenedMember, open_member
+from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.empty_start import GENESIS
 from kvstore.store.node.data.first_member import ConflictMarker
 from kvstore.store.node.data.free_space import DiskMonitor
@@ -170,6 +171,7 @@ class MemberRuntime:
         self.peer_rpc = PeerRpcClient(
             self.peers, own, lambda: self.core.leader_id, self.timing.request_s
         )
+        self.space = DiskSpace(self)
         self.snapshots = Snapshots(self)
         self.backups = Backups(self, partial(host.worker, "kvstore-backup"))
         self.swaps = StoreSwaps(self)
@@ -289,6 +291,7 @@ class MemberRuntime:
         if self.config.initial_election_tick_advance:
             self._advance_election()
         self.snapshots.start()
+        self.space.start()
 
     def _advance_election(self) -> None:
         """Starts the first election without waiting for a timeout.
@@ -331,6 +334,7 @@ class MemberRuntime:
         if clean:
             await self._drain()
         await self.swaps.close()
+        await self.space.stop()
         await self.loop.stop()
         await self.log_reads.close()
         self.opened.files.freeze_sizes()
@@ -461,6 +465,10 @@ class MemberRuntime:
         task.add_done_callback(report)
         self._install = task
 
+    def reserve_segment(self, write: Callable[[], None]) -> None:
+        """Calls `write` once there is disk space for another WAL segment."""
+        self.space.reserve_segment(write)
+
     def background(self) -> bool:
         """Runs one slice of the compaction sweep, followed by the same delay as in etcd.
 
@@ -468,6 +476,8 @@ class MemberRuntime:
         sweep's data from the CPU caches. There is no delay while the store is nearly full.
         """
         core, machine = self.core, self.core.machine
+        if core.applier.is_held and not machine.swept:
+            return False
         if machine.is_sweep_behind(2):
             machine.sweep(SWEEP_SLICE_REVISIONS)
             return True
@@ -516,6 +526,7 @@ class MemberRuntime:
         self.on_tick()
         self.durable_members()
         self.scrubber.tick()
+        self.space.tick()
         if self._campaigns_first:
             self._advance_election()
 
@@ -571,10 +582,6 @@ class MemberRuntime:
     def scratch_dir(self) -> Path:
         """Returns the directory for large temporary files, on the data disk."""
         return self.opened.files.scratch_dir()
-
-    def free_disk_bytes(self) -> int:
-        """Returns the free space on the member's fullest disk. Blocks on I/O."""
-        return self.opened.files.free_bytes()
 
 
 class _History:

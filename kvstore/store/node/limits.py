@@ -207,7 +207,7 @@ SCRUB_LOG_DELAY_S = 0.02
 WITNESS_SYNC_S = 1.0
 """The time without writes after which the log's witness is synced."""
 DAMAGED_BYTES_MAX = 1024**3
-"""The total size of the corrupt files that are kept, unless a quarter of the free space is less."""
+"""The total size of the corrupt files that are kept while there is space."""
 CRASHES_BEFORE_REBUILD = 2
 """The number of crashes by a fatal signal after which the store is rebuilt."""
 REPAIR_LOG_INTERVAL_S = 10.0
@@ -221,9 +221,8 @@ SNAPSHOT_RETRY_S = 10.0
 SNAPSHOT_SEND_RETRY_S = 1.0
 """The delay after a failure to create or send a snapshot for a follower."""
 
-SPACE_REQUEST_S = 3600.0
-"""How long space is kept free for a replacement of the store that is not requested again. It covers
-a slow snapshot transfer."""
+SPACE_WAIT_S = 0.05
+"""The interval at which a write that waits for disk space checks for it."""
 
 MAX_BACKUPS = 16
 """The maximum number of concurrent backups. Each uses a process and a thread, and prevents the
@@ -234,7 +233,7 @@ BACKUP_GROWTH_CHECK_S = 1.0
 rest of the backup is spooled to a file, so that the store can reuse pages."""
 
 MIN_FREE_DISK_BYTES = 256 * 1024**2
-"""The free space below which a member fences itself, before the WAL or the store can fail."""
+"""The free space below which a member fences itself, unless its own files have taken it."""
 ENOUGH_FREE_DISK_BYTES = MIN_FREE_DISK_BYTES + 64 * 1024**2
 """The free space at which a fenced member resumes. The margin keeps the next WAL segment from
 fencing it again."""

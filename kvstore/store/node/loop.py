@@ -73,6 +73,9 @@ class LoopDelegate(Protocol):
     def begin_install(self, persist: Persist) -> None:
         """Installs `persist.snapshot`, in the background, then calls `MemberLoop.installed`."""
 
+    def reserve_segment(self, write: Callable[[], None]) -> None:
+        """Calls `write` once there is disk space for another WAL segment."""
+
     def background(self) -> bool:
         """Runs one slice of background work (the compaction sweep). Returns whether more is due."""
 
@@ -420,7 +423,10 @@ class MemberLoop:
 
         self._writing = True
         self._wrote_entries = len(persist.entries)
-        self.disk.submit(write, report)
+        if wal.starts_segment(batch):
+            self._delegate.reserve_segment(lambda: self.disk.submit(write, report))
+        else:
+            self.disk.submit(write, report)
 
     def _written(self, persist: Persist) -> None:
         """Completes a WAL write. Bypasses `wake`, so that its responses do not wait for other

@@ -99,6 +99,12 @@ class Disk(Protocol):
     def free_bytes(self, path: Path) -> int:
         """Returns the space available to this process on the file system that contains `path`."""
 
+    def size(self, path: Path) -> int:
+        """Returns the length of a file, or 0 if it does not exist."""
+
+    def device(self, path: Path) -> int:
+        """Returns a number that is equal for paths that share their free space."""
+
     @property
     def throttled(self) -> Disk:
         """A throttled view of this disk, for bulk I/O that must not delay other I/O."""
@@ -385,6 +391,15 @@ class OsDisk:
         with _as_disk_error("querying free space", path):
             stats = os.statvfs(path)
         return stats.f_bavail * stats.f_frsize
+
+    def size(self, path: Path) -> int:
+        with _as_disk_error("looking up the file", path), suppress(FileNotFoundError):
+            return path.stat().st_size
+        return 0
+
+    def device(self, path: Path) -> int:
+        with _as_disk_error("looking up the file", path):
+            return path.stat().st_dev
 
 
 class ThrottledDisk(OsDisk):

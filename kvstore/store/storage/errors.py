@@ -2,7 +2,7 @@
 
 - `DiskError`, `StoreCorruptError` and `WalCorruptError` are fatal: after a failed write or sync,
   the page cache can no longer be trusted.
-- `StoreFullError` and `CopyCanceledError` leave everything unchanged, and the caller may retry.
+- `StoreFullError`, `NoSpaceError` and `CopyCanceledError` lose nothing, and the caller may retry.
 - `DirectoryLockedError`, `WalMissingError` and `IncompatibleStoreError` require operator action.
 
 All of these errors are local to one member. None occurs deterministically on every replica.
@@ -56,6 +56,16 @@ class DiskError(StorageError):
     def is_unreadable(self) -> bool:
         """Whether the device could not read the data, which a restart does not change."""
         return self.action.startswith("read") and self.errno in _MEDIUM_ERRNOS
+
+
+class NoSpaceError(StorageError):
+    """A file does not fit, even after the member has freed what it can."""
+
+    def __init__(self, purpose: str, directory: Path, size_bytes: int, missing_bytes: int) -> None:
+        super().__init__(
+            f"not enough disk space in {directory} for {purpose} of {size_bytes >> 20} MiB. Free "
+            f"another {(missing_bytes >> 20) + 1} MiB, or enlarge the disk."
+        )
 
 
 class _CorruptionError(StorageError):

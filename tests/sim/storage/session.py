@@ -160,6 +160,14 @@ class DiskSession:
         self.check()
         return self.disk.free_bytes()
 
+    def size(self, path: Path) -> int:
+        self.check()
+        inode = self.disk.names.find(path)
+        return 0 if inode is None else inode.footprint_bytes()
+
+    def device(self, path: Path) -> int:
+        return 0
+
 
 class SimFile:
     """An open file of a session (see `kvstore.store.storage.disk.File`)."""
@@ -267,6 +275,12 @@ class DurableView:
         raise AssertionError("a view")
 
     def free_bytes(self, path: Path) -> int:
+        return 0
+
+    def size(self, path: Path) -> int:
+        raise AssertionError("a view")
+
+    def device(self, path: Path) -> int:
         return 0
 
 

@@ -19,11 +19,12 @@ from typing import NamedTuple
 
 from kvstore.store.backup.export_process import ExportedStore
 from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.data.disk_usage import DiskUsage, measure_usage
 from kvstore.store.node.data.repair_history import SNAPSHOT, STORE, RepairHistory
 from kvstore.store.node.errors import ForeignDataDirError
 from kvstore.store.node.host import Host, Lock
 from kvstore.store.node.leases.deadlines import minimum_ttl_s
-from kvstore.store.node.limits import APPLY_BATCH_ENTRIES, DAMAGED_BYTES_MAX, ENOUGH_FREE_DISK_BYTES
+from kvstore.store.node.limits import APPLY_BATCH_ENTRIES, DAMAGED_BYTES_MAX
 from kvstore.store.statemachine import StateMachine, StateMachineConfig
 from kvstore.store.statemachine.membership import conf_state
 from kvstore.store.statemachine.meta import load_state
@@ -39,7 +40,7 @@ from kvstore.store.storage.errors import (
     WalMissingError,
 )
 from kvstore.store.storage.fault_points import disk_point
-from kvstore.store.storage.layout import Layout, StoreMark
+from kvstore.store.storage.layout import DAMAGED_SUFFIX, Layout, StoreMark, StoreTrust
 from kvstore.store.storage.lmdb.engine import check_engine
 from kvstore.store.storage.snapshot_stream import SnapshotStream
 from kvstore.store.storage.store import ReadTxn, Store
@@ -50,8 +51,6 @@ from raft.types import Entry, HardState, SnapshotMeta
 
 _LOG = logging.getLogger(__name__)
 _SCRATCH = "scratch"
-DAMAGED_SUFFIX = ".damaged"
-"""Appended to the name of a corrupt segment or snapshot, which is kept for inspection."""
 _ADMITTED = re.compile(r"admitted-([0-9]+)")
 _RESTORED = re.compile(r"restored-([0-9a-f]{1,16})")
 
@@ -85,13 +84,15 @@ class MemberFiles:
         self.log_dir = layout.wal
         self.snapshot_dir = layout.snap
         """The directory of local and received snapshot files."""
-        self._next_store = layout.store.with_name("next.mdb")
-        self._aside = layout.store.with_name(f"{layout.store.name}.aside")
+        self._next_store = layout.next_store
+        self.discarded_store = layout.discarded_store
         self._lock = lock
         self._store: Store | None = None
         self._sizes = StoreSizes(0, 0)
         self._sizes_frozen = False
         self._early_scan: Scan | None = None
+        self.is_frozen = False
+        """Whether the store stands in for a snapshot, and so must stay synced and unchanged."""
         self.is_verified = True
         """False while only the structure of the store has been verified since the start."""
         self.repairs = RepairHistory(disk, layout.repairs, host.wall_s)
@@ -124,24 +125,9 @@ class MemberFiles:
             raise
         return files
 
-    @property
-    def fullest_dir(self) -> Path:
-        """The data, snapshot or WAL directory, whichever has the least free space."""
-        layout = self._layout
-        return min((layout.db, self._snapshot_volume, layout.wal), key=self.disk.free_bytes)
-
-    @property
-    def _snapshot_volume(self) -> Path:
-        """The snapshot directory or, until a snapshot recreates a deleted one, its parent."""
-        return self.snapshot_dir if self.disk.exists(self.snapshot_dir) else self._layout.member
-
-    def free_bytes(self) -> int:
-        """Returns the free space in `fullest_dir`."""
-        return self.disk.free_bytes(self.fullest_dir)
-
-    def data_free_bytes(self) -> int:
-        """Returns the free space for the store and its snapshots, ignoring a separate WAL disk."""
-        return min(map(self.disk.free_bytes, (self._layout.db, self._snapshot_volume)))
+    def usage(self) -> DiskUsage:
+        """Measures the disks and this member's files."""
+        return measure_usage(self.disk, self._layout)
 
     def scratch_dir(self) -> Path:
         """Returns a directory on the data disk for large temporary files. It is cleared at
@@ -156,7 +142,7 @@ class MemberFiles:
         shutil.rmtree(self._layout.member / _SCRATCH, ignore_errors=True)
         self.drop_next_store()
         self.disk.unlink(self._lock_of(self._next_store))
-        self.disk.unlink(self._next_store.with_suffix(".tmp"))  # see `repacking`
+        self.disk.unlink(self._next_store.with_suffix(".tmp"))  # from version 1.1
 
     # ---- the WAL ---------------------------------------------------------------------------
 
@@ -363,11 +349,12 @@ class MemberFiles:
         return StoreMark(self.disk, self._layout.store_mark, cache)
 
     def open_store(self) -> Store:
-        """Opens the store, or creates an empty one, and marks it as in use."""
+        """Opens the store, or creates an empty one. Marks it as in use unless it is frozen."""
         assert self._store is None, "the store is already open"
         path = self._layout.store
         is_new = not self.disk.exists(path)
-        self._mark().set_in_use()
+        if not self.is_frozen:
+            self._mark().set_in_use()
         quota = max(self._config.quota_bytes, 0)
         try:
             self._store = self._host.open_store(path, StateMachine.TABLES, quota_bytes=quota)
@@ -407,12 +394,34 @@ class MemberFiles:
         if clean:
             self._store.sync()
             self._mark().set_clean()
-        else:
+        elif not self.is_frozen:
             self._mark().set_in_use()
+
+    def freeze_store(self) -> None:
+        """Makes the store survive a power loss. Do not write to it until `thaw_store`.
+
+        A synced store may replace it meanwhile.
+        """
+        self.mark_store(clean=True)
+        self.is_frozen = True
+
+    def resume_freeze(self) -> None:
+        """Keeps the store frozen if the last process ended while it stood in for the snapshots."""
+        self.is_frozen = (
+            not self.snapshots()
+            and self.disk.exists(self._layout.store)
+            and self._mark().read() is StoreTrust.CLEAN
+        )
+
+    def thaw_store(self) -> None:
+        """Allows writes to the store again. The log must continue from a snapshot."""
+        self._mark().set_in_use()
+        self.is_frozen = False
 
     def move_store_aside(self) -> None:
         """Renames an unusable store, keeping it for inspection."""
         aside = self._layout.quarantine_store(self.disk, "aside")
+        self.is_frozen = False
         if aside is not None:
             _LOG.warning("the store was moved to %s", aside)
 
@@ -457,10 +466,15 @@ class MemberFiles:
     def copy_store(self, stop: Callable[[], bool] = lambda: False, repack: bool = False) -> None:
         """Makes a compact copy of the store for `take_next_store`, as of the last commit."""
         self.drop_next_store()
-        self.store.copy_to(self._next_store, stop=stop)
         if repack:
-            self._host.verify_content(self._next_store, stop)
-            self._host.repack(self._next_store, stop)
+            self.verify_store(stop)
+            try:
+                self._host.repack(self._layout.store, self._next_store, stop)
+            finally:
+                self._clear_stale_readers()
+            self.check_written()
+        else:
+            self.store.copy_to(self._next_store, stop=stop)
 
     def update_copy(self, entries: list[Entry]) -> None:
         """Applies those of the entries to the copy that it lacks, and syncs it."""
@@ -537,32 +551,23 @@ class MemberFiles:
             return True
         return False
 
-    def free_space_for_rebuild(self, file: SnapshotFile) -> None:
-        """Removes corrupt files if a rebuild needs their space, but only for an intact snapshot.
-
-        No repair may be in progress. Raises StorageError.
-        """
-        # Replaying the log can grow the store to its former size.
-        needed = max(map(self._size_of, (file.path, self._aside))) + self._config.wal_segment_bytes
-        if self.disk.free_bytes(self._layout.db) < needed:
-            self.verify_snapshot(file)
-            self.trim_damaged(max_bytes=0)
-
-    def _size_of(self, path: Path) -> int:
-        with suppress(FileNotFoundError), closing(self.disk.open(path)) as file:
-            return file.size()
-        return 0
-
-    def trim_damaged(self, max_bytes: int = sys.maxsize) -> None:
-        """Removes the corrupt files that exceed the size limit. No repair may be in progress."""
-        paths = [self._aside]
+    def damaged_files(self) -> list[Path]:
+        """Returns the corrupt files that are kept for inspection."""
+        paths = list(filter(self.disk.exists, [self.discarded_store]))
         for directory in (self.snapshot_dir, self.log_dir):
             names = self.disk.list(directory)
             paths += (directory / name for name in names if name.endswith(DAMAGED_SUFFIX))
-        left_bytes = min(max_bytes, DAMAGED_BYTES_MAX, self.free_bytes() // 4)
-        for path in filter(self.disk.exists, reversed(paths)):
-            left_bytes -= self._size_of(path)
-            if left_bytes < 0:
+        return paths
+
+    def trim_damaged(self, max_bytes: int = sys.maxsize) -> None:
+        """Removes the corrupt files that exceed a total size.
+
+        During a repair they may have the last copy of an entry, unless there is a leader.
+        """
+        max_bytes = min(max_bytes, DAMAGED_BYTES_MAX)
+        for path in reversed(self.damaged_files()):
+            max_bytes -= self.disk.size(path)
+            if max_bytes < 0:
                 self.disk.unlink(path)
 
     def write_snapshot(
@@ -613,29 +618,6 @@ class MemberFiles:
     def spool(self, stream: SnapshotStream) -> None:
         """Spools the rest of a slow client's backup to a file, which releases the store."""
         stream.spill(self.disk.throttled, self.scratch_dir() / f"backup-{id(stream):x}")
-
-    def require_snapshot_space(self, segments: int = 1) -> None:
-        """Raises StorageError if a snapshot would leave no space for the next WAL segments."""
-        needed = self.store_sizes().in_use_bytes
-        free = self.disk.free_bytes(self._snapshot_volume)
-        if free < needed + segments * self._config.wal_segment_bytes:
-            raise StorageError(
-                f"not enough disk space for a snapshot: it needs {needed >> 20} MiB, and "
-                f"{free >> 20} MiB are free in {self.snapshot_dir}. Free some space; until then "
-                "the WAL keeps growing."
-            )
-
-    def space_gain(
-        self, segments: int, removed: list[SnapshotFile], added_bytes: int, enough_bytes: int
-    ) -> int:
-        """Returns the bytes that nearly full disks gain if a snapshot of `added_bytes` replaces
-        these WAL segments and snapshots. The snapshots' disk needs `enough_bytes` of free space."""
-        gain = 0
-        if self.disk.free_bytes(self.log_dir) < ENOUGH_FREE_DISK_BYTES:
-            gain += segments * self._config.wal_segment_bytes
-        if self.disk.free_bytes(self._snapshot_volume) < enough_bytes:
-            gain += sum(self._size_of(file.path) for file in removed) - added_bytes
-        return gain
 
     def prune(self, keep: int, newest: Path | None = None) -> list[SnapshotFile]:
         """Removes old snapshots (see `snapshot.prune`), and returns the remaining ones."""

@@ -1,9 +1,10 @@
-"""Fences a member whose disk is nearly full or stalled, so that the cluster continues without it.
+"""Fences a member whose disk is short of space or stalled, so that the others continue.
 
 Each member monitors its own data and WAL disks, and notifies its peers while one has a problem.
-None of this state is replicated. A disk is *stalled* when I/O neither completes nor fails, as with
-a network volume that has lost its server. (Raft itself transfers leadership if the leader's WAL
-stalls; see `raft/transfer.py`.)
+None of this state is replicated. A disk is *short* when the member cannot free enough space by
+itself (see `disk_space`). It is *stalled* when I/O neither completes nor fails, as with a network
+volume that has lost its server. (Raft itself transfers leadership if the leader's WAL stalls; see
+`raft/transfer.py`.)
 
 A member with a disk problem is in one of two states:
 
@@ -27,17 +28,18 @@ from typing import Any, Final, Protocol
 from kvstore import errors
 from kvstore.base.tasks import wait_event
 from kvstore.errors import EtcdError, detach
+from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.limits import (
     DISK_CHECK_S,
     DISK_REPORT_TTL_S,
     ENOUGH_FREE_DISK_BYTES,
-    MIN_FREE_DISK_BYTES,
 )
 from kvstore.store.node.peer_rpc import DISK_SHORT, DISK_STALLED, MALFORMED_REQUEST, PeerRpcClient
 from kvstore.store.node.threads import Report
 from kvstore.store.node.transport import PeerTransport
 from raft.messages import Append, CommitNotice, Heartbeat, InstallSnapshot, Message, TimeoutNow
+from raft.types import NO_NODE
 
 _LOG = logging.getLogger(__name__)
 _FROM_LEADERS = (Append, CommitNotice, Heartbeat, InstallSnapshot, TimeoutNow)
@@ -50,6 +52,7 @@ class _Runtime(StorageContext, Protocol):
 
     peers: PeerTransport
     peer_rpc: PeerRpcClient
+    space: DiskSpace
 
     @property
     def repairing(self) -> bool: ...
@@ -60,8 +63,6 @@ class _Runtime(StorageContext, Protocol):
     async def hand_over(self, voters: Iterable[int], /) -> None: ...
 
     def submit_disk_read(self, operation: Callable[[], object], report: Report, /) -> None: ...
-
-    def free_disk_bytes(self) -> int: ...
 
 
 class DiskMonitor:
@@ -79,11 +80,6 @@ class DiskMonitor:
         """The start time of the free space query in flight, or None."""
         self._measured = asyncio.Event()
         """Set when the latest query for free space has returned."""
-        self.free_bytes = ENOUGH_FREE_DISK_BYTES
-        self._fullest: object = ""
-        """The directory with the least free space at the last measurement."""
-        self.data_free_bytes: int | None = None
-        """The free space for the store and its snapshots, once it has been measured."""
         self.fenced = False
         self.leader_ignored_at = float("-inf")
         """The time at which fencing last dropped a message from the current leader."""
@@ -100,6 +96,19 @@ class DiskMonitor:
         if self.fenced:
             return errors.MEMBER_FENCED
         return errors.DISK_SPACE_LOW if self.low_on_space else None
+
+    @property
+    def free_bytes(self) -> int:
+        """The free space on the fuller disk at the last measurement."""
+        return self._runtime.space.free_bytes
+
+    @property
+    def hears_leader(self) -> bool:
+        """Whether this member is in contact with a leader, even if fencing drops its messages."""
+        core, timing = self._runtime.core, self._runtime.timing
+        if self.fenced:
+            return core.clock() - self.leader_ignored_at <= timing.election_s
+        return core.leader_id != NO_NODE and core.raft.ticks_since_leader < timing.election_ticks
 
     @property
     def fenced_error(self) -> EtcdError | None:
@@ -140,31 +149,27 @@ class DiskMonitor:
         if self._query_started_at is None:
             self._query_started_at = asyncio.get_running_loop().time()
             self._measured.clear()
-            self._runtime.submit_disk_read(self._query, self._on_measured)
-
-    def _query(self) -> tuple[int, object, int]:
-        files = self._runtime.opened.files
-        return self._runtime.free_disk_bytes(), files.fullest_dir, files.data_free_bytes()
+            self._runtime.submit_disk_read(self._runtime.opened.files.usage, self._on_measured)
 
     def _on_measured(self, result: Any, error: BaseException | None) -> None:
         self._query_started_at = None
         self._measured.set()
         if error is None:
-            self.free_bytes, self._fullest, self.data_free_bytes = result
+            self._runtime.space.update(result)
         else:
             _LOG.error("cannot determine the free disk space: %s", error)
 
     def _update_problems(self) -> None:
         before = self._problems
         short = DISK_SHORT in before
-        is_short = self.free_bytes < (ENOUGH_FREE_DISK_BYTES if short else MIN_FREE_DISK_BYTES)
+        is_short = self._runtime.space.is_short(was_short=short)
         detected = {DISK_SHORT: is_short, DISK_STALLED: self._is_stalled()}
         self._problems = frozenset(problem for problem in _PROBLEMS if detected[problem])
         if is_short != short:
             _LOG.warning(
                 "%d MiB are free on the disk of %s: %s",
                 self.free_bytes >> 20,
-                self._fullest,
+                self._runtime.space.fullest_dir,
                 f"too little; at least {ENOUGH_FREE_DISK_BYTES >> 20} MiB are required to resume"
                 if is_short
                 else "sufficient again",
@@ -182,7 +187,8 @@ class DiskMonitor:
         timed_out = (
             self._query_started_at is not None and core.clock() - self._query_started_at > timeout_s
         )
-        return timed_out or core.raft.disk_stalled or core.applier.commit_stalled
+        is_log_stalled = core.raft.disk_stalled and not self._runtime.space.is_making_log_wait
+        return timed_out or is_log_stalled or core.applier.commit_stalled
 
     # ---- reacting --------------------------------------------------------------------------
 

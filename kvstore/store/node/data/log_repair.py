@@ -39,12 +39,14 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.directory import DAMAGED_SUFFIX, MemberFiles
+from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.repair_history import FROM_PEERS, LOG
+from kvstore.store.node.data.startup_space import make_room_for_log_repair
 from kvstore.store.node.errors import DataDirUnusableError, ForeignDataDirError
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.device_check import require_working_device
 from kvstore.store.storage.errors import REPLACE, DiskError, StorageError
+from kvstore.store.storage.layout import DAMAGED_SUFFIX
 from kvstore.store.storage.limits import RECORD_BYTES_MAX
 from kvstore.store.storage.wal.remains import (
     find_end,
@@ -89,7 +91,7 @@ def repair_log(
 ) -> None:
     """Replaces the log. `machine` is on the verified store, if there is one.
 
-    No file is deleted, even if space is short, so a failed repair can be retried.
+    No file that the repair needs is deleted, so a failed repair can be retried.
 
     Raises DataDirUnusableError, without changing the log, if only an operator can help.
     """
@@ -122,7 +124,10 @@ def repair_log(
         seen = max(base[1], (end or witness).term, highest_term(disk, old_segments))
         kind, repair_term = FROM_PEERS, max(witness.term_limit, seen + TERMS_RESERVED) + 1
         hard_state, entries = HardState(repair_term, NO_NODE, base[0]), []
-    if machine is not None and machine.applied_index == base[0] > 0:
+    saves_store = machine is not None and machine.applied_index == base[0] > 0
+    snapshot_bytes = files.store_sizes().in_use_bytes if saves_store else 0
+    make_room_for_log_repair(files, base[0], snapshot_bytes, config.wal_segment_bytes)
+    if saves_store:
         files.write_snapshot(witness.cluster_id, awaited=True)
     files.repairs.record(kind, problem)
     if kind == FROM_PEERS:

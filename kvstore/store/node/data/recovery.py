@@ -21,6 +21,7 @@ from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.directory import MemberFiles, SnapshotFile, apply_entries
 from kvstore.store.node.data.log_repair import how_to_free_space, repair_log
 from kvstore.store.node.data.repair_history import LOG
+from kvstore.store.node.data.startup_space import make_room_for_rebuild
 from kvstore.store.node.errors import DataDirUnusableError
 from kvstore.store.node.limits import (
     APPLY_BATCH_BYTES,
@@ -92,6 +93,7 @@ def recover(files: MemberFiles, config: NodeConfig) -> tuple[Wal, RaftStartState
     may_repair = files.state_file() is not None
     if may_repair and not files.disk.exists(files.log_dir / WITNESS_NAME):
         _check_before_upgrade(files, config)
+    files.resume_freeze()
     machine = _trusted_machine(files, quick=not (config.force_new_cluster or files.crashes()))
     try:
         return _open(files, config, machine)
@@ -182,7 +184,7 @@ def _open(
     try:
         files.reject_foreign_snapshots(wal.identity.cluster_id)
         if machine is None:
-            machine = _rebuild(files, snapshots, recovered, is_repairing=repair_term > 0)
+            machine = _rebuild(files, config, snapshots, recovered, is_repairing=repair_term > 0)
             disk_point("recovery.rebuilt", files.log_dir)
         _cover_lost_segments(files, wal, recovered.unloaded.floor[0])
         _apply_forced_changes(machine, wal, recovered)
@@ -205,12 +207,15 @@ def _open(
 
 def _cover_lost_segments(files: MemberFiles, wal: Wal, floor: int) -> None:
     """Takes a snapshot if only the store has the entries before the log's first segment."""
+    if files.is_frozen:
+        if not files.snapshots():
+            files.write_snapshot(wal.identity.cluster_id, awaited=True)
+        files.thaw_store()
     newest = max((each.index for each in files.snapshots()), default=floor)
     if newest < floor:
         problem = f"no snapshot or segment has the entries {newest + 1} to {floor}"
         _LOG.error("%s; saving a snapshot of the store", problem)
         with suppress(StorageError):  # The running member tries again, and reports the error.
-            files.require_snapshot_space()
             files.write_snapshot(wal.identity.cluster_id, awaited=True)
             files.repairs.record(LOG, problem)
 
@@ -279,6 +284,7 @@ def _continues_from(index: int, term: int, recovered: RecoveredLog) -> bool:
 
 def _rebuild(
     files: MemberFiles,
+    config: NodeConfig,
     snapshots: list[SnapshotFile],
     recovered: RecoveredLog,
     *,
@@ -291,8 +297,9 @@ def _rebuild(
         if not _continues_from(snapshot.index, snapshot.term, recovered):
             continue
         try:
-            if not is_repairing:
-                files.free_space_for_rebuild(snapshot)
+            make_room_for_rebuild(
+                files, snapshot, config.wal_segment_bytes, is_repairing=is_repairing
+            )
             store = files.rebuild_store(snapshot.index, snapshot.term)
         except StorageError as error:
             if files.set_aside_if_corrupt(snapshot, error):

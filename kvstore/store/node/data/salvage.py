@@ -20,12 +20,12 @@ from kvstore.base.atomic_files import create_new, sync_file
 from kvstore.base.paths import exists
 from kvstore.store.backup.bbolt_writer import BoltWriter
 from kvstore.store.backup.exporting import exported_buckets
-from kvstore.store.node.data.directory import DAMAGED_SUFFIX, apply_entries
+from kvstore.store.node.data.directory import apply_entries
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DirectoryLockedError, StorageError
-from kvstore.store.storage.layout import DirectoryLock, Layout, StoreMark
+from kvstore.store.storage.layout import DAMAGED_SUFFIX, DirectoryLock, Layout, StoreMark
 from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.lmdb.verification import verify_content
 from kvstore.store.storage.page_cache import cache_id

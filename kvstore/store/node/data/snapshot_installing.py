@@ -43,7 +43,6 @@ class SnapshotInstaller:
         """Frees space for a snapshot that the leader is about to send."""
         self._remove_uninstalled()
         self._is_transfer_done = is_done
-        self._snapshots.request_space(size_bytes)
 
     def remove_abandoned(self) -> None:
         """Like `_remove_uninstalled`, but does nothing during a transfer."""

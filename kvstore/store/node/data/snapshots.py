@@ -2,13 +2,8 @@
 
 *Periodic* snapshots allow the WAL to be truncated. One is taken when the WAL has grown by max(64
 MiB, half the database) and by at least --snapshot-count entries, which keeps the cost of copying
-small relative to writing. Large entries need not reach that count: 1 GiB is enough. Growth by
-max(64 MiB, an eighth of the free disk space) is enough regardless of the database's size.
-
-While a disk is *nearly full*, or has no space for the next snapshot, one snapshot replaces the
-others and the WAL before it, if that disk gains enough: first the newest snapshot, which needs no
-space, and then a new one. The same applies while an offered snapshot or a defragmentation lacks
-space.
+small relative to writing. Large entries need not reach that count: 1 GiB is enough. While
+disk space is short, `disk_space` has snapshots taken earlier, and fewer of them retained.
 
 A *follower* that has fallen behind the WAL receives the newest snapshot and then the entries after
 it. If there are many such entries, a new snapshot is taken for it without I/O throttling, because
@@ -27,39 +22,35 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 from kvstore.base import faults
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.store.node.data.directory import SnapshotFile
-from kvstore.store.node.data.free_space import DiskMonitor
+from kvstore.store.node.data.disk_space import DiskSpace, Reservation
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.limits import (
-    ENOUGH_FREE_DISK_BYTES,
     LOG_BEHIND_SNAPSHOT_BYTES,
     SNAPSHOT_CHECK_S,
     SNAPSHOT_FILES_RETAINED,
     SNAPSHOT_MAX_WAL_BYTES,
-    SNAPSHOT_MIN_WAL_BYTES,
     SNAPSHOT_RETRY_S,
-    SPACE_REQUEST_S,
 )
-from kvstore.store.storage.errors import CopyCanceledError, StorageError, StoreCorruptError
+from kvstore.store.storage.errors import (
+    CopyCanceledError,
+    NoSpaceError,
+    StorageError,
+    StoreCorruptError,
+)
 
 _LOG = logging.getLogger(__name__)
-
-
-class _Installer(Protocol):
-    def remove_abandoned(self) -> None: ...
 
 
 class _Runtime(StorageContext, Protocol):
     """The part of `MemberRuntime` that snapshots use."""
 
-    disk_monitor: DiskMonitor
-
-    @property
-    def installer(self) -> _Installer: ...
+    space: DiskSpace
 
 
 class Snapshots:
@@ -85,10 +76,6 @@ class Snapshots:
         it."""
         self._covered = 0
         """The index of the older retained snapshot at the previous release."""
-        self._was_short_of_space = False
-        self._requested_bytes = 0
-        """The free space that a pending replacement of the store needs, or 0."""
-        self._request_expires_at = 0.0
 
     def start(self) -> None:
         """Starts taking periodic snapshots."""
@@ -110,34 +97,27 @@ class Snapshots:
     def allow_copies(self) -> None:
         """Unblocks snapshot creation after the next store has been written, or has failed."""
         self._copies_held = False
-        self._requested_bytes = 0
-
-    def request_space(self, store_bytes: int) -> bool:
-        """Returns whether there is space to replace the store with one of this size.
-
-        Until the replacement, or until the request expires, a member that lacks this space retains
-        only one snapshot.
-        """
-        self._request_expires_at = asyncio.get_running_loop().time() + SPACE_REQUEST_S
-        self._requested_bytes = 2 * store_bytes + ENOUGH_FREE_DISK_BYTES
-        return self._runtime.disk_monitor.free_bytes > self._requested_bytes
 
     # ---- creating --------------------------------------------------------------------------
 
     async def _make_periodically(self) -> None:
         while True:
             await asyncio.sleep(SNAPSHOT_CHECK_S)
-            if asyncio.get_running_loop().time() > self._request_expires_at:
-                self._requested_bytes = 0
             try:
                 self._files.check_written()
-                await self._release_space()
                 # A snapshot in progress may make this one unnecessary, so do not queue behind it.
                 if not self._create_lock.locked() and self.due():
                     self._periodic_index = self._runtime.core.applier.applied_index
-                    await self.make(stop=lambda: self.is_held() or not self._periodic_index)
+                    await self.make(
+                        essential=self.latest is None,
+                        stop=lambda: self.is_held() or not self._periodic_index,
+                    )
             except CopyCanceledError:
                 continue
+            except NoSpaceError as error:
+                # `disk_space` has the log released before it fills the disk.
+                _LOG.log(logging.DEBUG if self.latest else logging.ERROR, "%s", error)
+                await asyncio.sleep(SNAPSHOT_RETRY_S)
             except StoreCorruptError as error:
                 self._runtime.loop.fail(error)
             except StorageError as error:
@@ -153,6 +133,8 @@ class Snapshots:
         runtime = self._runtime
         if self._copies_held or not self._files.store_open:
             return False  # The store is being replaced.
+        if self._files.is_frozen:
+            return self.latest is None and not runtime.space.has_reservations
         since = self.latest.index if self.latest is not None else 0
         applied = runtime.core.applier.applied_index
         if applied > since and (
@@ -160,109 +142,121 @@ class Snapshots:
         ):
             return True
         grown = runtime.opened.wal.size_bytes_since(since) if applied > since else 0
-        if grown >= max(runtime.disk_monitor.free_bytes // 8, SNAPSHOT_MIN_WAL_BYTES):
-            return True
         if applied - since < runtime.config.snapshot_count and grown < SNAPSHOT_MAX_WAL_BYTES:
             return False
         in_use_bytes = self._files.store_sizes().in_use_bytes
         return grown >= max(runtime.config.snapshot_min_wal_bytes, in_use_bytes // 2)
-
-    async def _release_space(self) -> None:
-        """Retains only one snapshot if that gives a nearly full disk what it lacks, or 64 MiB.
-
-        For requested space, a spare snapshot of any size is removed, with the WAL that it needs.
-        """
-        if self._copies_held or not self._files.store_open:
-            return
-        missing = self._enough_free_bytes() - self._runtime.disk_monitor.free_bytes
-        if missing <= 0:
-            return
-        ignored_ago_s = self._runtime.core.clock() - self._runtime.disk_monitor.leader_ignored_at
-        if ignored_ago_s <= self._runtime.timing.election_s:
-            # The leader offers no snapshot to a fenced member.
-            self._runtime.installer.remove_abandoned()
-        async with self._create_lock:
-            latest = self.latest
-            gain = await self._gain(latest) if latest is not None else 0
-            worthwhile = 1 if self._requested_bytes and gain > 0 else SNAPSHOT_MIN_WAL_BYTES
-            if max(gain, await self._gain(None)) < min(missing, worthwhile):
-                return
-            self._was_short_of_space = True
-            if latest is not None and gain > 0 and await self.verify(latest):
-                _LOG.warning("the disk is nearly full; retaining only snapshot %s", latest.path)
-                await self._release_before(latest, alone=True)
-        if await self._gain(None) > 0:
-            await self.make(alone=True)
-
-    async def _gain(self, kept: SnapshotFile | None) -> int:
-        """Returns the bytes that nearly full disks gain if only `kept` or a new snapshot stays."""
-        runtime = self._runtime
-        index = runtime.core.raft.applied_index if kept is None else kept.index
-        segments = runtime.opened.wal.segments_through(index)
-        removed = [file for file in self.retained if file.index <= index and file != kept]
-        added = self._files.store_sizes().in_use_bytes if kept is None else 0
-        enough = self._enough_free_bytes()
-        return await runtime.copies.run(
-            lambda: self._files.space_gain(segments, removed, added, enough)
-        )
-
-    def _enough_free_bytes(self) -> int:
-        """Returns the free space needed for writes, a snapshot and a replacement of the store."""
-        needed = self._files.store_sizes().in_use_bytes + self._runtime.config.wal_segment_bytes
-        return max(needed, ENOUGH_FREE_DISK_BYTES, self._requested_bytes)
 
     def _needs_second_snapshot(self, applied: int) -> bool:
         """Returns whether recovery depends on a single snapshot, as after a bootstrap or install.
 
         If that file were corrupt, the member would lose its state at the next power failure.
         """
-        needed = self._enough_free_bytes() + self._files.store_sizes().in_use_bytes
-        if self._was_short_of_space and self._runtime.disk_monitor.free_bytes < needed:
-            return False  # `_release_space` would remove it again.
+        if self.latest is not None and not self._runtime.space.has_space_for_copies(2):
+            return False  # It would be removed again, to keep space for the next one.
         floor = self._runtime.core.raft.floor_index
         usable = [file for file in self.retained if floor <= file.index <= applied]
         return floor > 0 and len(usable) < SNAPSHOT_FILES_RETAINED
 
     async def make(
-        self, *, awaited: bool = False, alone: bool = False, stop: Callable[[], bool] | None = None
+        self,
+        *,
+        awaited: bool = False,
+        alone: bool = False,
+        essential: bool = True,
+        stop: Callable[[], bool] | None = None,
     ) -> SnapshotFile:
         """Takes a snapshot, and releases the WAL up to the previous one.
 
         `awaited` means that a follower is waiting for it. A snapshot that another call completes
         meanwhile may be returned instead. With `alone`, it replaces all older snapshots and the
-        whole WAL up to it. Raises CopyCanceledError once `stop`, by default `is_held`, is true.
+        whole WAL up to it. `essential` applies to its disk space (see `DiskSpace.reserve`). Raises
+        CopyCanceledError once `stop`, by default `is_held`, is true.
         """
-        runtime = self._runtime
         async with self._create_lock:
             if awaited and self.latest is not None and self._is_recent(self.latest.index):
                 return self.latest
-            runtime.core.applier.flush()
-            self._files.require_snapshot_space()
-            with runtime.metrics.backend_snapshot_seconds.time():
-                snapshot = await runtime.copies.run(
-                    lambda: self._files.write_snapshot(
-                        runtime.cluster_id, stop=stop or self.is_held, awaited=awaited
-                    )
-                )
-            self.latest = snapshot
-            _LOG.info("saved snapshot at index %d, term %d", snapshot.index, snapshot.term)
-            await self._release_before(snapshot, alone=alone)
+            with await self._reserve(essential):
+                snapshot = await self._write(awaited, stop or self.is_held)
+                if alone:
+                    await self._retain_only(snapshot, snapshot.index)
+                else:
+                    await self._prune(SNAPSHOT_FILES_RETAINED, snapshot)
+                    await self._release_through(self._unneeded())
             return snapshot
 
-    async def _release_before(self, snapshot: SnapshotFile, *, alone: bool) -> None:
-        """Removes the snapshots and WAL segments that a verified snapshot makes unnecessary."""
+    async def _reserve(self, essential: bool) -> Reservation:
+        size_bytes = self._files.store_sizes().in_use_bytes
+        return await self._runtime.space.reserve("a snapshot", size_bytes, essential=essential)
+
+    async def _write(self, awaited: bool, stop: Callable[[], bool]) -> SnapshotFile:
         runtime = self._runtime
-        # A snapshot that was received meanwhile may never be installed, so it replaces none.
-        keep = 1 if alone else SNAPSHOT_FILES_RETAINED
-        await runtime.copies.run(lambda: self._files.prune(keep, snapshot.path))
-        # Another snapshot may have been received meanwhile.
+        if stop():
+            raise CopyCanceledError(self._files.snapshot_dir)
+        runtime.core.applier.flush()
+        awaited |= self._files.is_frozen
+        with runtime.metrics.backend_snapshot_seconds.time():
+            snapshot = await runtime.copies.run(
+                lambda: self._files.write_snapshot(runtime.cluster_id, stop=stop, awaited=awaited)
+            )
+        self.latest = snapshot
+        _LOG.info("saved snapshot at index %d, term %d", snapshot.index, snapshot.term)
+        return snapshot
+
+    # ---- releasing -------------------------------------------------------------------------
+
+    async def remove_spares(self) -> bool:
+        """Retains only the newest snapshot, if it is intact, and the WAL segments after it.
+
+        Returns whether there was anything else.
+        """
+        latest = self.latest
+        if latest is None:
+            return False
+        through = self._runtime.opened.wal.segment_end(latest.index)
+        if not through and all(file >= latest for file in self.retained):
+            return False
+        if await self.verify(latest):
+            _LOG.info("disk space is short; retaining only snapshot %s", latest.path)
+            await self._retain_only(latest, through)
+        return True
+
+    async def release_log(self) -> None:
+        """Replaces all snapshots and the applied WAL segments with a new snapshot."""
+        runtime = self._runtime
+        async with self._create_lock:
+            if runtime.opened.wal.segment_end(runtime.core.raft.applied_index):
+                with await self._reserve(essential=True):
+                    snapshot = await self._write(runtime.space.is_tight, self.is_held)
+                    through = runtime.opened.wal.segment_end(snapshot.index)
+                    await self._retain_only(snapshot, through)
+
+    async def remove_all(self) -> None:
+        """Removes the snapshots and WAL segments for which the frozen store stands in."""
+        runtime = self._runtime
+        assert self._files.is_frozen
+        applied = runtime.core.raft.applied_index
+        self.latest = None
+        for file in self.retained:
+            if file.index <= applied:
+                await runtime.copies.run(partial(self._files.discard, file.path))
         self.retained = self._files.snapshots()
-        unneeded = (
-            min(snapshot.index, runtime.core.raft.applied_index) if alone else self._unneeded()
-        )
-        runtime.core.raft.compact_log(unneeded)
+        await self._release_through(runtime.opened.wal.segment_end(applied))
+
+    async def _retain_only(self, snapshot: SnapshotFile, through: int) -> None:
+        await self._prune(1, snapshot)
+        await self._release_through(min(through, self._runtime.core.raft.applied_index))
+
+    async def _prune(self, keep: int, newest: SnapshotFile) -> None:
+        # A snapshot that was received meanwhile may never be installed, so it replaces none.
+        await self._runtime.copies.run(lambda: self._files.prune(keep, newest.path))
+        self.retained = self._files.snapshots()
+
+    async def _release_through(self, index: int) -> None:
+        runtime = self._runtime
+        runtime.core.raft.compact_log(index)
         try:
-            removed = await runtime.loop.disk.run(lambda: runtime.opened.wal.release(unneeded))
+            removed = await runtime.loop.disk.run(lambda: runtime.opened.wal.release(index))
             for release in removed:
                 await runtime.copies.run(release)
         except StorageError as error:
@@ -276,8 +270,9 @@ class Snapshots:
         runtime = self._runtime
         raft = runtime.core.raft
         if self._replacing_log_to is None:
-            self._files.require_snapshot_space(segments=2)
-            self._replacing_log_to = await runtime.loop.disk.run(runtime.opened.wal.start_segment)
+            with await runtime.space.reserve("a log segment", runtime.config.wal_segment_bytes):
+                start_segment = runtime.opened.wal.start_segment
+                self._replacing_log_to = await runtime.loop.disk.run(start_segment)
         last = self._replacing_log_to
         while raft.applied_index < min(last, raft.last_index):  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(SNAPSHOT_CHECK_S / 10)
@@ -331,7 +326,7 @@ class Snapshots:
         if self.latest is not None and self._is_recent(self.latest.index):
             return self.latest
         # On a nearly full disk, the snapshot in progress may be the last one that fits.
-        has_space = self._runtime.disk_monitor.free_bytes > self._enough_free_bytes()
+        has_space = self._runtime.space.has_space_for_copies(1)
         if has_space and not self._is_recent(self._periodic_index):
             self._periodic_index = 0
         return await self.make(awaited=True)

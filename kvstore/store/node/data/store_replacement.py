@@ -14,6 +14,7 @@ from typing import Protocol
 from kvstore.base.tasks import shielded
 from kvstore.errors import STOPPED, TIMEOUT, Code, EtcdError
 from kvstore.store.node.data.backups import Backups
+from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.sparse_pages import measure_sparse_bytes
@@ -34,6 +35,7 @@ class _Runtime(StorageContext, Protocol):
 
     snapshots: Snapshots
     backups: Backups
+    space: DiskSpace
 
 
 class StoreSwaps:
@@ -66,16 +68,37 @@ class StoreSwaps:
             if self.closed:
                 raise STOPPED
 
-    async def defragment(self) -> None:
-        """Rewrites the store file compactly. Raises EtcdError on failure or shutdown."""
+    async def defragment(self, *, essential: bool = True) -> None:
+        """Rewrites the store file compactly. Raises EtcdError on failure or shutdown.
+
+        `essential` applies to the disk space for the copy (see `DiskSpace.reserve`).
+        """
         # A client that disconnects or times out must not interrupt the swap: the member would
         # resume on a store that a thread is closing.
-        await shielded(self._defragment())
+        await shielded(self._defragment(essential))
 
-    async def _defragment(self) -> None:
+    async def _defragment(self, essential: bool) -> None:
+        runtime = self._runtime
+        if self.closed:
+            raise STOPPED
+        # Applies wait for a store at its limit, so there is no time to measure its gaps.
+        repack = runtime.space.file_limit_reached.is_set()
+        if not repack:
+            await measure_sparse_bytes(runtime.core, lambda: self.closed)
+        in_use_bytes = runtime.opened.files.store_sizes().in_use_bytes
+        repack |= runtime.core.machine.repacking_gain_bytes > in_use_bytes // 8
+        try:
+            reservation = await runtime.space.reserve(
+                "a defragmented store", in_use_bytes, essential=essential
+            )
+        except StorageError as error:
+            raise EtcdError(Code.UNAVAILABLE, f"etcdserver: {error}") from error
+        with reservation:
+            await self._replace_with_copy(repack)
+
+    async def _replace_with_copy(self, repack: bool) -> None:
         runtime = self._runtime
         files = runtime.opened.files
-        await measure_sparse_bytes(runtime.core, lambda: self.closed)
         async with self.lock:
             if self.closed:
                 raise STOPPED
@@ -88,8 +111,10 @@ class StoreSwaps:
                     metrics.defrag_inflight.track_inprogress(),
                     metrics.backend_defrag_seconds.time(),
                 ):
-                    await self._copy_and_pause()
+                    await self._copy_and_pause(repack)
                     machine = await self.take_next_store()
+                    if repack:
+                        machine.sparse_bytes = 0
             except StorageError as error:
                 if not files.store_open or files.store is not store:
                     # The old store has been closed, so the swap cannot be rolled back.
@@ -104,11 +129,10 @@ class StoreSwaps:
                 runtime.core.hub.restored()
                 runtime.loop.wake()
 
-    async def _copy_and_pause(self) -> None:
+    async def _copy_and_pause(self, repack: bool) -> None:
         """Copies the store while applies continue, then pauses them and updates the copy."""
         runtime = self._runtime
         files, applier = runtime.opened.files, runtime.core.applier
-        repack = applier.machine.repacking_gain_bytes > files.store_sizes().in_use_bytes // 8
         applier.flush()
         entries: list[Entry] = []
         applier.recorded, applier.recorded_bytes = entries, 0

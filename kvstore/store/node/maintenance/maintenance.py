@@ -162,7 +162,7 @@ class Maintenance:
             self._node,
             self.quota,
             self.features,
-            self.disk,
+            self._runtime.space,
             self._compact,
             self._is_store_usable,
             self._is_down,

@@ -19,7 +19,7 @@ from typing import Final
 
 from kvstore.errors import EtcdError, detach
 from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest
-from kvstore.store.node.data.free_space import DiskMonitor
+from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.limits import (
     HISTORY_SLICE_CHANGES,
@@ -86,7 +86,7 @@ class SpaceManager:
         node: WritingMember,
         quota: QuotaTracker,
         features: FeatureNegotiator,
-        disk: DiskMonitor,
+        disk: DiskSpace,
         compact: Callable[[int], Awaitable[None]],
         is_usable: Callable[[], bool],
         is_down: Callable[[int], bool],
@@ -206,7 +206,7 @@ class SpaceManager:
         self._estimate_new_gaps()
         are_gaps_known = machine.sparse_bytes is not None  # Otherwise, they count as data.
         revision, compacted, used = machine.revision, machine.compact_revision, machine.used_bytes
-        self._headroom.update(used, self._disk.data_free_bytes)
+        self._headroom.update(used, self._disk.data_limit_bytes)
         if not (policy.may_be_due(used) or self._headroom.is_short):
             self._quota.history_bytes, self._quota.live_bytes = 0, used
             self._quota.space_needed.clear()

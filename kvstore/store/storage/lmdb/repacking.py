@@ -1,4 +1,4 @@
-"""Rewrites a closed store so that its pages are full.
+"""Copies a store so that its pages are full.
 
 LMDB merges a page only when less than a quarter of it is used, and its own copies keep pages as
 they are. This runs in a subprocess, because it would take the GIL for every record.
@@ -13,6 +13,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
+from kvstore.store.storage.limits import MAP_BYTES_MIN
 from kvstore.store.storage.lmdb.engine import open_file, table_name
 from kvstore.store.storage.subprocesses import enter_background, run_module
 
@@ -20,36 +21,32 @@ _TXN_RECORDS: Final = 100_000
 _DATABASES_MAX: Final = 64
 
 
-def repack(path: Path, stop: Callable[[], bool]) -> None:
-    """Raises StoreFailedError or CopyCanceledError, and then leaves the file as it was.
+def repack(path: Path, target: Path, stop: Callable[[], bool]) -> None:
+    """Writes the last commit of a store, which may be open, to a new file and syncs it.
 
-    Verify the store first, because the result hides any corruption of its structure.
+    Verify the store first, because the result hides any corruption of its structure. Raises
+    StoreFailedError or CopyCanceledError, and then leaves no file.
     """
-    packed = path.with_suffix(".tmp")
     try:
-        packed.unlink(missing_ok=True)
-        run_module(__name__, path, "repacking", stop, str(packed))
-        packed.replace(path)
-    finally:
-        packed.unlink(missing_ok=True)
+        run_module(__name__, path, "repacking", stop, str(target))
+    except BaseException:
+        target.unlink(missing_ok=True)
+        raise
 
 
 def _rewrite(path: Path, target: Path) -> None:
-    options = {
-        "max_dbs": _DATABASES_MAX,
-        "lock": False,
-        "map_size": 4 * path.stat().st_size + 2**24,
-    }
+    options = {"max_dbs": _DATABASES_MAX, "map_size": 4 * path.stat().st_size + MAP_BYTES_MIN}
     with (
         closing(open_file(path, readonly=True, **options)) as old,
-        closing(open_file(target, sync=False, mode=0o600, **options)) as new,
+        closing(open_file(target, sync=False, lock=False, mode=0o600, **options)) as new,
     ):
         with old.begin() as txn:
             names = [table_name(bytes(name)) for name, _ in txn.cursor()]
-        for name in names:
-            source, table = old.open_db(name, create=False), new.open_db(name)
-            with old.begin(source) as reading:
-                records, added = iter(reading.cursor()), 1
+        sources = {name: old.open_db(name, create=False) for name in names}
+        with old.begin() as reading:
+            for name, source in sources.items():
+                table = new.open_db(name)
+                records, added = iter(reading.cursor(source)), 1
                 while added:
                     with new.begin(table, write=True) as txn:
                         _, added = txn.cursor().putmulti(islice(records, _TXN_RECORDS), append=True)
@@ -60,5 +57,5 @@ def _rewrite(path: Path, target: Path) -> None:
 
 
 if __name__ == "__main__":
-    enter_background()
+    enter_background(is_awaited=True)
     _rewrite(Path(sys.argv[1]), Path(sys.argv[2]))

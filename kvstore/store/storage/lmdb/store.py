@@ -65,6 +65,8 @@ _CORRUPTION_ERRORS: Final = (
 _LOW_SPACE_BYTES: Final = 16 * 1024**2
 """With less free space than this, a failed commit is treated as a full disk. LMDB reports only
 EIO."""
+_PREALLOCATE_QUOTA_DIVISOR: Final = 16
+"""At most this fraction of the quota is preallocated."""
 _META_PAGES: Final = 2
 _TABLE_FLAGS_END: Final = 6
 """LMDB's table record starts with padding and key ordering flags, which are all zero for our
@@ -136,7 +138,7 @@ class LmdbStore:
             if isinstance(error, lmdb.Error):
                 self._fail("opening", error)
             raise
-        self._preallocator = Preallocator(path, self._page_bytes, self.size_bytes())
+        self._preallocator = Preallocator(path, self._page_bytes, self.size_bytes(), quota_bytes)
         store_point("store.after_open", path)
 
     def _check_not_truncated(self) -> None:
@@ -354,7 +356,8 @@ def truncation_error(env: lmdb.Environment, path: Path) -> str:
 class Preallocator:
     """Maintains zeroed pages after the store's last page: twice the last transaction's growth."""
 
-    def __init__(self, path: Path, page_bytes: int, used_bytes: int) -> None:
+    def __init__(self, path: Path, page_bytes: int, used_bytes: int, quota_bytes: int = 0) -> None:
+        self._max_bytes = max(quota_bytes // _PREALLOCATE_QUOTA_DIVISOR, 0) or PREALLOCATE_BYTES_MAX
         self._path = path
         self._page: Final = bytes(page_bytes)
         self._used_bytes = used_bytes
@@ -366,7 +369,7 @@ class Preallocator:
         The store must not be written until this returns.
         """
         grown, self._used_bytes = used_bytes - self._used_bytes, used_bytes
-        ahead = min(max(2 * grown, PREALLOCATE_BYTES_MIN), PREALLOCATE_BYTES_MAX)
+        ahead = min(max(2 * grown, PREALLOCATE_BYTES_MIN), PREALLOCATE_BYTES_MAX, self._max_bytes)
         if large_bytes > grown // 2:
             # Puts do not modify the pages of such values. One page keeps the file from being short.
             ahead = len(self._page)

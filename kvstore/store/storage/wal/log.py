@@ -297,6 +297,10 @@ class Wal:
         half = len(entries) // 2
         return [*self._split(entries[:half]), *self._split(entries[half:])]
 
+    def starts_segment(self, batch: WalBatch) -> bool:
+        """Returns whether the next batch needs a new segment. Usable from any thread."""
+        return not self._writer.has_space(len(batch.records))
+
     def write(self, batch: WalBatch, sync: bool) -> None:
         """Appends a batch. With `sync`, it and all earlier batches are durable on return.
 
@@ -384,6 +388,10 @@ class Wal:
     def segments_through(self, index: int) -> int:
         """Returns the number of segments that `release` would remove. Usable from any thread."""
         return self._writer.count_older(index)
+
+    def segment_end(self, index: int) -> int:
+        """Returns the last index that `release` would remove, or 0. Usable from any thread."""
+        return self._writer.last_of_older(index)
 
     def reset(self, index: int, term: int, hard_state: HardState) -> None:
         """Restarts the log after an installed snapshot. All batches must have been written.

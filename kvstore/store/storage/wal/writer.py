@@ -201,7 +201,15 @@ class SegmentWriter:
 
     def count_older(self, index: int) -> int:
         """Returns the number of oldest segments that have no entries after `index`."""
-        return len(list(takewhile(lambda each: each.first_index - 1 <= index, self._segments[1:])))
+        return len(self._ends_through(index))
+
+    def last_of_older(self, index: int) -> int:
+        """Returns the index at which the last of those segments ends, or 0."""
+        return max(self._ends_through(index), default=0)
+
+    def _ends_through(self, index: int) -> list[int]:
+        ends = (each.first_index - 1 for each in self._segments[1:])
+        return list(takewhile(lambda end: end <= index, ends))
 
     def remove_older(self, index: int) -> list[Callable[[], None]]:
         """Removes the segments that have no entries after `index`, oldest first.

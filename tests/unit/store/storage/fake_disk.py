@@ -130,6 +130,12 @@ class FakeDisk:
     def free_bytes(self, path: Path) -> int:
         return 1 << 40
 
+    def size(self, path: Path) -> int:
+        return len(self.content(path)) if path in self._names else 0
+
+    def device(self, path: Path) -> int:
+        return 0
+
     def content(self, path: Path) -> bytearray:
         """Returns a file's mutable contents, so that tests can corrupt them."""
         return self._names[path].content

@@ -14,7 +14,7 @@ from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTE
 from kvstore.store.node.node import Node
 from kvstore.store.storage.errors import StorageError
 from tests.support.event_loops import on_loop
-from tests.support.internals import runtime_of
+from tests.support.internals import report_free_space, runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import put, running, stall
 
@@ -26,16 +26,12 @@ def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.store.node.timing.DISK_TIMEOUT_S", 1.0)
 
 
-def free(node: Node, size: int) -> None:
-    runtime_of(node).free_disk_bytes = lambda: size
-
-
 def fill(node: Node) -> None:
-    free(node, MIN_FREE_DISK_BYTES - 1)
+    report_free_space(node, MIN_FREE_DISK_BYTES - 1)
 
 
 def empty(node: Node) -> None:
-    free(node, ENOUGH_FREE_DISK_BYTES)
+    report_free_space(node, ENOUGH_FREE_DISK_BYTES)
 
 
 async def put_error(node: Node) -> EtcdError | None:
@@ -87,7 +83,7 @@ async def test_cluster_continues_without_a_member_that_is_low_on_space(
             "the fenced member appended an entry"
         )
         # Slightly more space is not enough. With enough space, it rejoins automatically.
-        free(short, MIN_FREE_DISK_BYTES + 1)
+        report_free_space(short, MIN_FREE_DISK_BYTES + 1)
         await asyncio.sleep(0.2)
         assert short.maintenance.disk.fenced
         empty(short)

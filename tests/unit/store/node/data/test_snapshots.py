@@ -13,6 +13,7 @@ import pytest
 
 from kvstore.base import faults
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
+from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.snapshot_installing import SnapshotInstaller
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES
@@ -20,13 +21,13 @@ from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import Disk, OsDisk
-from kvstore.store.storage.errors import StorageError
+from kvstore.store.storage.errors import NoSpaceError, StorageError
 from kvstore.store.storage.limits import SEGMENT_BYTES
 from kvstore.store.storage.lmdb.store import LmdbStore
 from raft.messages import InstallSnapshot
 from raft.node import RaftNode
 from tests.support.event_loops import in_real_time, on_loop
-from tests.support.internals import runtime_of
+from tests.support.internals import report_free_space, runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import forget_logs, put, running
 
@@ -138,8 +139,8 @@ async def test_followers_cancel_only_a_periodic_snapshot_that_is_too_old(
             resume.wait(60)
 
     monkeypatch.setattr(Snapshots, "due", lambda _self: bool(due and due.pop()))
-    monkeypatch.setattr(Snapshots, "_release_space", AsyncMock())
-    monkeypatch.setattr(Snapshots, "_enough_free_bytes", lambda _self: (case == "short disk") << 70)
+    monkeypatch.setattr(DiskSpace, "_free_in_background", AsyncMock())
+    monkeypatch.setattr(DiskSpace, "has_space_for_copies", lambda *_: case != "short disk")
     async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
         snapshots = runtime_of(node := nodes.by_name["a"]).snapshots
         await put(node, b"k")
@@ -301,7 +302,7 @@ async def test_snapshot_is_not_started_without_enough_free_space(
         snapshots = runtime_of(node).snapshots
         monkeypatch.setattr(OsDisk, "free_bytes", lambda _disk, _path: 500 << 20)
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 450 << 20)
-        with pytest.raises(StorageError, match="needs 450 MiB, and 500 MiB are free"):
+        with pytest.raises(StorageError, match="a snapshot of 450 MiB. Free another 15 MiB"):
             await snapshots.make()
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 400 << 20)
         applied = runtime_of(node).core.raft.applied_index
@@ -309,20 +310,19 @@ async def test_snapshot_is_not_started_without_enough_free_space(
 
 
 @pytest.mark.patches
-@pytest.mark.parametrize(("free_gib", "is_due"), [(4, True), (100, False)])
+@pytest.mark.parametrize(("free_mib", "is_released"), [(2, True), (100, False)])
 @on_loop
 async def test_a_log_that_is_large_for_its_disk_needs_no_entry_count(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, is_due: bool
+    tmp_path: Path, free_mib: int, is_released: bool
 ) -> None:
-    async with running(tmp_path, "a") as nodes:
-        runtime = runtime_of(node := nodes.by_name["a"])
-        runtime.free_disk_bytes = lambda: free_gib << 30
-        await asyncio.sleep(3)
-        await put(node, b"k")
-        assert not runtime.snapshots.due()
-        monkeypatch.setattr(runtime.opened.wal, "size_bytes_since", lambda _: 600 << 20)
-        monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 8 << 30)
-        assert runtime.snapshots.due() == is_due
+    async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
+        node = nodes.by_name["a"]
+        for _ in range(60):  # The entries are large, but store nothing.
+            request = DeleteRangeRequest(key=bytes(100_000))
+            await node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
+        report_free_space(node, ENOUGH_FREE_DISK_BYTES + (free_mib << 20))
+        await asyncio.sleep(5)
+        assert (len(list(tmp_path.rglob("*.wal"))) == 1) == is_released
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -345,7 +345,6 @@ async def test_a_nearly_full_disk_releases_the_log_without_further_writes(
         runtime = runtime_of(node)
         await asyncio.sleep(1)
         assert segments() > 2
-        monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_MIN_WAL_BYTES", 2 << 20)
         monkeypatch.setattr(OsDisk, "free_bytes", lambda _disk, _path: 100 << 20)
         await until_async(lambda: segments() == 1)
         await until_async(lambda: not runtime.snapshots.due())
@@ -367,7 +366,7 @@ async def test_only_files_on_the_nearly_full_disk_count(
         await runtime.loop.disk.run(runtime.opened.wal.start_segment)
         before = files.snapshots()
         short = files.log_dir if is_wal_disk else files.snapshot_dir
-        monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_MIN_WAL_BYTES", 512 << 10)
+        monkeypatch.setattr(OsDisk, "device", lambda _disk, path: path == files.log_dir)
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 8 << 20)
         monkeypatch.setattr(
             OsDisk, "free_bytes", lambda _disk, path: 100 << 20 if path == short else 1 << 40
@@ -376,7 +375,8 @@ async def test_only_files_on_the_nearly_full_disk_count(
         if is_wal_disk:
             await until_async(lambda: len(list(tmp_path.rglob("*.wal"))) == 1)
         else:
-            assert files.snapshots() == before
+            assert files.snapshots() == before[:1]
+            assert len(list(tmp_path.rglob("*.wal"))) == 2
 
 
 @pytest.mark.patches
@@ -394,7 +394,6 @@ async def test_a_disk_without_space_for_a_snapshot_retains_the_newest_intact_one
             made.append(await runtime.snapshots.make())
         if is_corrupt:
             made[1].path.write_bytes(made[1].path.read_bytes()[:-100])
-        monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_MIN_WAL_BYTES", 1000)
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 600 << 20)
         monkeypatch.setattr(OsDisk, "free_bytes", lambda _disk, _path: free_mib << 20)
         await until_async(lambda: len(files.snapshots()) == 1)
@@ -462,20 +461,15 @@ async def test_a_follower_removes_its_spare_snapshot_to_receive_one(
 
 @pytest.mark.patches
 @on_loop
-async def test_the_second_snapshot_returns_after_a_request_for_space_expires(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_the_second_snapshot_returns_after_a_reservation_has_failed(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         runtime = runtime_of(node := nodes.by_name["a"])
         files = runtime.opened.files
         for key in (b"a", b"b"):
             await put(node, key)
             await runtime.snapshots.make()
-        monkeypatch.setattr(OsDisk, "free_bytes", lambda *_arguments: 1 << 36)
-        monkeypatch.setattr("kvstore.store.node.data.snapshots.SPACE_REQUEST_S", 20)
-        assert not runtime.snapshots.request_space(1 << 40)
-        await until_async(lambda: len(files.snapshots()) == 1)
-        await put(node, b"c")
-        await asyncio.sleep(10)
+        with pytest.raises(NoSpaceError):
+            await runtime.space.reserve("a test", 1 << 60)
         assert len(files.snapshots()) == 1
+        await put(node, b"c")
         await until_async(lambda: len(files.snapshots()) == 2, timeout_s=30)

@@ -16,7 +16,7 @@ from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES
 from kvstore.store.node.node import Node
 from kvstore.store.storage.disk import OsDisk
 from tests.support.event_loops import on_loop
-from tests.support.internals import runtime_of
+from tests.support.internals import report_free_space, runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.maintenance.test_space import (
     MANUAL,
@@ -73,7 +73,7 @@ async def test_only_member(tmp_path: Path, obstacle: str) -> None:
     async with running(tmp_path, "a", auto_defrag=obstacle != "disabled", **MANUAL) as nodes:
         node = nodes.by_name["a"]
         if obstacle == "disk":
-            runtime_of(node).free_disk_bytes = lambda: 320 * 1024**2
+            report_free_space(node, 320 * 1024**2)
         await fragment(node)
         await asyncio.sleep(12)
         assert is_compact(node) == (not obstacle)

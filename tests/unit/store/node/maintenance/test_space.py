@@ -17,7 +17,7 @@ from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.features import SPACE_MANAGEMENT
 from kvstore.store.statemachine.limits import JOURNAL_PREFIX
 from tests.support.event_loops import on_loop
-from tests.support.internals import runtime_of
+from tests.support.internals import report_free_space, runtime_of
 from tests.support.sizes import nightly
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import Nodes, get, put, running
@@ -217,7 +217,7 @@ async def test_the_leader_clears_the_alarm_of_a_fenced_member(tmp_path: Path) ->
         fenced = nodes.by_name["c"]
         await fill(leader, 10 * SIZE, 0)
         await until_async(lambda: len(leader.status.alarms()) == 3)
-        runtime_of(fenced).free_disk_bytes = lambda: 0
+        report_free_space(fenced, 0)
         await until_async(lambda: fenced.maintenance.disk.fenced)
         await asyncio.sleep(2)
         assert len(leader.status.alarms()) == 3

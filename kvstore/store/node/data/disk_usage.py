@@ -1,0 +1,62 @@
+"""Measures the free space on a member's disks, and what its own files take."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from kvstore.store.storage import snapshot
+from kvstore.store.storage.disk import Disk
+from kvstore.store.storage.layout import DAMAGED_SUFFIX, Layout
+from kvstore.store.storage.wal.remains import segment_files
+
+
+@dataclass(frozen=True, slots=True)
+class DiskUsage:
+    """One measurement. The *data disk* has the store and the snapshots, and may have the log."""
+
+    data_dir: Path
+    data_free_bytes: int
+    log_free_bytes: int
+    is_log_on_data_disk: bool
+    snapshot_bytes: int
+    spare_snapshot_bytes: int
+    """The part of `snapshot_bytes` that the newest snapshot does not take."""
+    unfinished_bytes: int
+    """The snapshots, stores and spools that are being written."""
+    damaged_data_bytes: int
+    damaged_log_bytes: int
+    old_segment_bytes: int
+    """All segments except the one that is being written."""
+
+
+def measure_usage(disk: Disk, layout: Layout) -> DiskUsage:
+    """Blocks on I/O. Raises DiskError."""
+
+    def total(directory: Path, matches: Callable[[str], bool]) -> int:
+        return sum(disk.size(directory / name) for name in disk.list(directory) if matches(name))
+
+    def is_damaged(name: str) -> bool:
+        return name.endswith(DAMAGED_SUFFIX)
+
+    # Until a snapshot recreates a deleted directory, its parent stands in for it.
+    snapshot_dir = layout.snap if disk.exists(layout.snap) else layout.member
+    data_free_bytes, data_dir = min(
+        (disk.free_bytes(each), each) for each in (layout.db, snapshot_dir)
+    )
+    snapshot_sizes = [disk.size(path) for path in snapshot.snapshots(disk, layout.snap)]
+    return DiskUsage(
+        data_dir=data_dir,
+        data_free_bytes=data_free_bytes,
+        log_free_bytes=disk.free_bytes(layout.wal),
+        is_log_on_data_disk=disk.device(layout.wal) == disk.device(data_dir),
+        snapshot_bytes=sum(snapshot_sizes),
+        spare_snapshot_bytes=sum(snapshot_sizes[1:]),
+        unfinished_bytes=(
+            total(layout.snap, lambda name: name.endswith(".tmp")) + disk.size(layout.next_store)
+        ),
+        damaged_data_bytes=total(layout.snap, is_damaged) + disk.size(layout.discarded_store),
+        damaged_log_bytes=total(layout.wal, is_damaged),
+        old_segment_bytes=sum(map(disk.size, segment_files(disk, layout.wal)[:-1])),
+    )
