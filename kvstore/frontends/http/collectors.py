@@ -118,6 +118,11 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
         lambda node, _: node.maintenance.disk.free_bytes,
     ),
     (
+        "kvstore_disk_missing_bytes",
+        "Disk space in bytes that the member lacks for its quota, counting its own files as free.",
+        lambda node, _: node.maintenance.disk.missing_bytes,
+    ),
+    (
         "kvstore_member_fenced",
         (
             "1 if this member has stopped participating in the cluster because its disk is full "

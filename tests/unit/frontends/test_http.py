@@ -113,6 +113,7 @@ class FakeNode:
     repairs = SimpleNamespace(totals={"store": 0})
     problem: EtcdError | None = None
     free_bytes: int = 5 << 30
+    missing_bytes: int = 0
     requests: list[Any] = field(default_factory=list)
     watches: FakeWatches = field(default_factory=FakeWatches)
 

@@ -32,7 +32,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, Protocol, Self
 
-from kvstore.base.disk_size import store_file_limit_bytes
+from kvstore.base.disk_size import LOG_DISK_BYTES, required_disk_bytes, store_file_limit_bytes
 from kvstore.base.tasks import TaskSet, cancel_and_wait, shielded
 from kvstore.store.node.data.disk_usage import DiskUsage
 from kvstore.store.node.data.interfaces import StorageContext
@@ -266,19 +266,34 @@ class DiskSpace:
         return self._available_bytes >= count * self._copy_bytes + ENOUGH_FREE_DISK_BYTES
 
     @property
-    def data_limit_bytes(self) -> int:
-        """How much data, including its history, the member's share of the data disk can hold."""
+    def _share_bytes(self) -> int:
+        """The part of the data disk that other programs leave to this member."""
         usage = self.usage
-        share_bytes = (
-            usage.data_free_bytes
-            + self._files.store_sizes().total_bytes
-            + usage.snapshot_bytes
-            + usage.unfinished_bytes
-            + usage.damaged_data_bytes
-        )
+        own_bytes = self._files.store_sizes().total_bytes + usage.snapshot_bytes
+        own_bytes += usage.unfinished_bytes + usage.damaged_data_bytes
         if usage.is_log_on_data_disk:
-            share_bytes += usage.old_segment_bytes + usage.damaged_log_bytes - self._segment_bytes
-        return (share_bytes - ENOUGH_FREE_DISK_BYTES) // _COPIES
+            own_bytes += self._log_bytes
+        return usage.data_free_bytes + own_bytes
+
+    @property
+    def _log_bytes(self) -> int:
+        return self.usage.old_segment_bytes + self.usage.damaged_log_bytes + self._segment_bytes
+
+    @property
+    def data_limit_bytes(self) -> int:
+        """How much data, including its history, the data disk can hold."""
+        log_bytes = 2 * self._segment_bytes if self.usage.is_log_on_data_disk else 0
+        return (self._share_bytes - log_bytes - ENOUGH_FREE_DISK_BYTES) // _COPIES
+
+    @property
+    def missing_bytes(self) -> int:
+        """How much smaller the member's share of a disk is than its quota requires."""
+        quota_bytes = self._runtime.config.quota_bytes or DEFAULT_QUOTA_BYTES
+        if quota_bytes < 0:
+            quota_bytes = self._copy_bytes
+        data_bytes = required_disk_bytes(quota_bytes) - self._share_bytes
+        log_bytes = LOG_DISK_BYTES - self.usage.log_free_bytes - self._log_bytes
+        return _rounded(max(data_bytes, 0 if self.usage.is_log_on_data_disk else log_bytes, 0))
 
     # ---- reserving -------------------------------------------------------------------------
 
@@ -292,18 +307,18 @@ class DiskSpace:
         NoSpaceError, or another StorageError.
         """
 
-        def missing_bytes() -> int:
+        def lacking_bytes() -> int:
             if essential:
                 return size_bytes + _floor_bytes() - self._available_bytes
             return size_bytes + ENOUGH_FREE_DISK_BYTES - self._room_bytes
 
         await self._measure()
-        while missing_bytes() > 0:
-            await shielded(self._free_for(missing_bytes, essential))
-            if missing_bytes() <= 0:
+        while lacking_bytes() > 0:
+            await shielded(self._free_for(lacking_bytes, essential))
+            if lacking_bytes() <= 0:
                 break
             if not (essential and self._reservations):
-                raise NoSpaceError(purpose, self.usage.data_dir, size_bytes, missing_bytes())
+                raise NoSpaceError(purpose, self.usage.data_dir, size_bytes, lacking_bytes())
             await asyncio.sleep(SPACE_WAIT_S)
             await self._measure()
         self._reservations.append(reservation := Reservation(size_bytes, self._release))
@@ -472,15 +487,15 @@ class DiskSpace:
         if is_lacking() and await runtime.snapshots.remove_spares():
             await self._measure()
 
-    async def _free_for(self, missing_bytes: Callable[[], int], essential: bool) -> None:
+    async def _free_for(self, lacking_bytes: Callable[[], int], essential: bool) -> None:
         async with self._freeing:
             await self._measure()
-            if missing_bytes() > 0:
-                await self._remove_surplus(lambda: missing_bytes() > 0)
+            if lacking_bytes() > 0:
+                await self._remove_surplus(lambda: lacking_bytes() > 0)
             gain_bytes = self.usage.snapshot_bytes
             if self.usage.is_log_on_data_disk:
                 gain_bytes += self._log_bytes_through(self._runtime.core.raft.applied_index)
-            if essential and not self._reservations and 0 < missing_bytes() <= gain_bytes:
+            if essential and not self._reservations and 0 < lacking_bytes() <= gain_bytes:
                 await self._freeze_store()
                 await self._runtime.snapshots.remove_all()
                 await self._measure()

@@ -103,6 +103,11 @@ class DiskMonitor:
         return self._runtime.space.free_bytes
 
     @property
+    def missing_bytes(self) -> int:
+        """See `DiskSpace.missing_bytes`."""
+        return self._runtime.space.missing_bytes
+
+    @property
     def hears_leader(self) -> bool:
         """Whether this member is in contact with a leader, even if fencing drops its messages."""
         core, timing = self._runtime.core, self._runtime.timing

@@ -262,7 +262,7 @@ async def test_disk_is_stalled_when_the_free_space_check_blocks(tmp_path: Path) 
         unblock = stall(runtime_of(leader).log_reads)
         try:
             await until_async(lambda: leader.maintenance.disk.fenced)
-            free(leader, 2**50)
+            report_free_space(leader, 2**50)
             assert 0 < leader.maintenance.disk.free_bytes < 2**50, (
                 "reading the free space must not query it"
             )

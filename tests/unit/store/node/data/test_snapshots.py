@@ -13,6 +13,7 @@ import pytest
 
 from kvstore.base import faults
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
+from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.snapshot_installing import SnapshotInstaller
 from kvstore.store.node.data.snapshots import Snapshots
@@ -33,6 +34,10 @@ from tests.unit.store.node.nodes import forget_logs, put, running
 
 _VALUE = bytes(20_000)
 """Large enough that a few values make up half of the store."""
+
+
+def segment_count(directory: Path) -> int:
+    return len(list(directory.rglob("*.wal")))
 
 
 @pytest.fixture(autouse=True)
@@ -182,7 +187,7 @@ async def test_a_snapshot_for_a_follower_replaces_the_periodic_one(
             resume.wait(60)
 
     monkeypatch.setattr(f"{Snapshots.__module__}.SNAPSHOT_CHECK_S", 0.01)
-    monkeypatch.setattr(Snapshots, "_release_space", checks)
+    monkeypatch.setattr(MemberFiles, "check_written", checks)
     # After `forget_logs`, any entry that the member proposes by itself would require another.
     monkeypatch.setattr(Snapshots, "_needs_second_snapshot", lambda _self, _applied: False)
     options = {"snapshot_count": 1, "snapshot_min_wal_bytes": 0, "unsafe_no_fsync": True}
@@ -302,7 +307,7 @@ async def test_snapshot_is_not_started_without_enough_free_space(
         snapshots = runtime_of(node).snapshots
         monkeypatch.setattr(OsDisk, "free_bytes", lambda _disk, _path: 500 << 20)
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 450 << 20)
-        with pytest.raises(StorageError, match="a snapshot of 450 MiB. Free another 15 MiB"):
+        with pytest.raises(StorageError, match=r"a snapshot of 450 MiB\. Free another 15 MiB"):
             await snapshots.make()
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 400 << 20)
         applied = runtime_of(node).core.raft.applied_index
@@ -322,7 +327,7 @@ async def test_a_log_that_is_large_for_its_disk_needs_no_entry_count(
             await node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
         report_free_space(node, ENOUGH_FREE_DISK_BYTES + (free_mib << 20))
         await asyncio.sleep(5)
-        assert (len(list(tmp_path.rglob("*.wal"))) == 1) == is_released
+        assert (segment_count(tmp_path) == 1) == is_released
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -330,9 +335,6 @@ async def test_a_log_that_is_large_for_its_disk_needs_no_entry_count(
 async def test_a_nearly_full_disk_releases_the_log_without_further_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool
 ) -> None:
-    def segments() -> int:
-        return len(list(tmp_path.rglob("*.wal")))
-
     async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
         node = nodes.by_name["a"]
         for _ in range(60):  # The entries are large, but store nothing.
@@ -344,9 +346,9 @@ async def test_a_nearly_full_disk_releases_the_log_without_further_writes(
             node = await nodes.start("a", nodes.urls("a"))
         runtime = runtime_of(node)
         await asyncio.sleep(1)
-        assert segments() > 2
+        assert segment_count(tmp_path) > 2
         monkeypatch.setattr(OsDisk, "free_bytes", lambda _disk, _path: 100 << 20)
-        await until_async(lambda: segments() == 1)
+        await until_async(lambda: segment_count(tmp_path) == 1)
         await until_async(lambda: not runtime.snapshots.due())
 
 
@@ -373,10 +375,10 @@ async def test_only_files_on_the_nearly_full_disk_count(
         )
         await asyncio.sleep(3)
         if is_wal_disk:
-            await until_async(lambda: len(list(tmp_path.rglob("*.wal"))) == 1)
+            await until_async(lambda: segment_count(tmp_path) == 1)
         else:
             assert files.snapshots() == before[:1]
-            assert len(list(tmp_path.rglob("*.wal"))) == 2
+            assert segment_count(tmp_path) == 2
 
 
 @pytest.mark.patches

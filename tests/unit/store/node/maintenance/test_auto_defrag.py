@@ -47,11 +47,11 @@ async def test_members_take_turns_once_all_are_up(
 ) -> None:
     active, seen, copy = [], [], StoreSwaps._copy_and_pause
 
-    async def slow_copy(swaps: Any) -> None:
+    async def slow_copy(swaps: Any, repack: bool) -> None:
         active.append(swaps)
         seen.append((len(active), swaps._runtime.core.is_leader))
         await asyncio.sleep(7)
-        await copy(swaps)
+        await copy(swaps, repack)
         active.remove(swaps)
 
     monkeypatch.setattr(StoreSwaps, "_copy_and_pause", slow_copy)
@@ -90,9 +90,10 @@ async def test_a_spare_snapshot_does_not_prevent_defragmentation(
         for key in (b"a", b"b"):
             await put(node, key)
             await runtime.snapshots.make()
+        just_enough = ENOUGH_FREE_DISK_BYTES + files.store_sizes().in_use_bytes
 
         def free_bytes(*_arguments: object) -> int:
-            return ENOUGH_FREE_DISK_BYTES if len(files.snapshots()) > 1 else 1 << 40
+            return just_enough if len(files.snapshots()) > 1 else 1 << 40
 
         monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
         await asyncio.sleep(5)

@@ -43,7 +43,7 @@ async def test_a_full_disk_costs_history_only_once_a_write_is_rejected(
 ) -> None:
     async with running(tmp_path, "a", **LARGE_QUOTA) as nodes:
         await rewrite(nodes.by_name["a"], 2 * KEPT_BYTES, size=SIZE)
-        monkeypatch.setattr(OsDisk, "free_bytes", lambda *_: MIN_FREE_DISK_BYTES - 1)
+        monkeypatch.setattr(OsDisk, "free_bytes", lambda *_: MIN_FREE_DISK_BYTES // 2 - 1)
         node = await restart(nodes, **LARGE_QUOTA)
         await asyncio.sleep(5)
         assert node.machine.compact_revision <= 0
