@@ -124,9 +124,12 @@ groups:
           description: Its disk may be failing.
           runbook_url: docs/how-to/troubleshooting.md#corrupt-data-directory
 
-      # A snapshot needs as much space as the store.
+      # A snapshot needs as much space as the store. A member may use all of a disk that is large
+      # enough for its quota, because it frees its own files in time.
       - alert: KvstoreDiskSpaceLow
-        expr: kvstore_disk_free_bytes < 512 * 1024 * 1024 + etcd_mvcc_db_total_size_in_bytes
+        expr: |
+          kvstore_disk_free_bytes < 512 * 1024 * 1024 + etcd_mvcc_db_total_size_in_bytes
+            unless kvstore_disk_missing_bytes == 0
         for: 10m
         labels:
           severity: warning
@@ -139,7 +142,7 @@ groups:
       # fenced, but rejects writes.
       - alert: KvstoreDiskFull
         expr: |
-          kvstore_disk_free_bytes < 256 * 1024 * 1024
+          (kvstore_disk_free_bytes < 256 * 1024 * 1024 unless kvstore_disk_missing_bytes == 0)
             or (kvstore_disk_free_bytes < 320 * 1024 * 1024 and kvstore_member_fenced == 1)
         for: 1m
         labels:

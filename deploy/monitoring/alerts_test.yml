@@ -284,6 +284,21 @@ tests:
           - {labels: '{alertname="KvstoreDiskFull", job="kvstore", instance="a"}', value: 1}
           - {labels: '{alertname="KvstoreDiskFull", job="kvstore", instance="b"}', value: 1}
 
+  - name: a member may use all of a disk that is large enough for its quota
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
+      - series: 'kvstore_disk_free_bytes{job="kvstore", instance="a"}'
+        values: 209715200x15
+      - series: 'kvstore_disk_missing_bytes{job="kvstore", instance="a"}'
+        values: 0x15
+      - series: 'etcd_mvcc_db_total_size_in_bytes{job="kvstore", instance="a"}'
+        values: 2147483648x15
+    promql_expr_test:
+      - expr: count by (alertname, job, instance) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: []
+
   - name: 2 GiB of free space is low for a 2 GiB store only
     interval: 1m
     input_series:

@@ -144,5 +144,5 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          # Eight times the default quota of 2 GiB, plus 2 GiB.
-          requests: {storage: 18Gi}
+          # The default quota of 2 GiB needs four times its size plus 1 GiB. The rest is for the file system.
+          requests: {storage: 10Gi}

@@ -25,7 +25,7 @@ from click.testing import CliRunner
 from kvstore.cli.main import cli
 from kvstore.client import AsyncClient, Client, KvError, NoSpaceError
 from tests.support.certificates import CertificateAuthority
-from tests.support.faults.cluster import fill_disk, mounted
+from tests.support.faults.cluster import documented_disks, fill_disk, mounted
 from tests.support.faults.proxy import Cut, PeerProxy, Rules
 from tests.support.ports import free_ports
 from tests.support.servers import make_cluster
@@ -396,6 +396,13 @@ def test_no_first_backup(tmp_path: Path) -> None:
     flags = [f"--backup-destination={tmp_path}/file/backups", "--backup-interval=24h"]
     with make_cluster(tmp_path, extra=flags) as cluster:
         assert "succeeded yet" in found(examine(cluster.endpoints), "backups", "warning")
+
+
+@pytest.mark.slow
+def test_a_disk_of_the_documented_size_is_large_enough(tmp_path: Path) -> None:
+    cluster = make_cluster(tmp_path, extra=[f"--quota-backend-bytes={2**20}"])
+    with documented_disks(cluster.servers, 2**20), cluster:
+        assert "disk space" not in str(examine(cluster.endpoints))
 
 
 @pytest.mark.slow

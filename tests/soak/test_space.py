@@ -1,7 +1,7 @@
 """A cluster takes many times its quota through every API, without a rejection or an operator.
 
 The clients use the first two members. Leadership moves between all voters, and the third voter and
-a learner stay away in turn.
+a learner stay away in turn. Each member has a disk of exactly the documented size.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from tests.sim.campaigns import counts
 from tests.soak.test_soak import make_leader
 from tests.soak.writers import Ports, Writers
 from tests.support import commits
+from tests.support.faults.cluster import documented_disks
 from tests.support.ports import free_ports
 from tests.support.servers import Cluster, Server, make_cluster
 from tests.support.time_limits import until
@@ -50,7 +51,7 @@ def with_every_api(directory: Path, quota: int) -> tuple[Cluster, list[Ports]]:
     return cluster, members
 
 
-def add_learner(cluster: Cluster, client: Client) -> Server:
+def make_learner(cluster: Cluster) -> Server:
     client_port, peer_port, http_port = free_ports(3)
     learner = dataclasses.replace(
         cluster.servers[2],
@@ -62,10 +63,14 @@ def add_learner(cluster: Cluster, client: Client) -> Server:
         process=None,
     )
     learner.cluster += f",learner={learner.peer_url}"
+    return learner
+
+
+def add_learner(cluster: Cluster, client: Client, learner: Server) -> None:
     time.sleep(6)  # for the connections to count as healthy
     client.member_add([learner.peer_url], is_learner=True)
     cluster.servers.append(learner)
-    return learner.start(wait=False)
+    learner.start(wait=False)
 
 
 def statuses(cluster: Cluster) -> list:
@@ -174,6 +179,7 @@ def write(writers: Writers, cluster: Cluster, client: Client, is_done: Callable[
 def assert_healthy(cluster: Cluster, client: Client) -> None:
     for server in cluster.servers:
         assert server.running and "raising alarm" not in server.log(), server.name
+        assert "is fenced" not in server.log(), server.name
         assert "Traceback" not in server.log(), server.name
 
     def hashes_of_one_history() -> set[int] | None:
@@ -201,8 +207,10 @@ def test_never_full_and_never_slower(tmp_path: Path, quota: int, total: int, abs
     def write_to(size: int) -> None:
         write(writers, cluster, client, lambda: writers.written.total() >= min(size, total))
 
-    with cluster, Client(cluster.endpoints, timeout=120) as client:
-        learner = add_learner(cluster, client)
+    learner = make_learner(cluster)
+    disks = documented_disks([*cluster.servers, learner], quota)
+    with disks, cluster, Client(cluster.endpoints, timeout=120) as client:
+        add_learner(cluster, client, learner)
         write(
             writers,
             cluster,
@@ -249,7 +257,8 @@ def test_with_a_member_of_the_previous_release(tmp_path: Path) -> None:
     def is_enabled() -> bool:
         return any("enabled space-management" in each.log() for each in cluster.servers)
 
-    with cluster, Client(cluster.endpoints, timeout=60) as client:
+    disks = documented_disks(cluster.servers, quota)
+    with disks, cluster, Client(cluster.endpoints, timeout=60) as client:
         for leader in (old, cluster.servers[0]):
             make_leader(leader, client)
             flap(400)

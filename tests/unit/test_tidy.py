@@ -90,6 +90,7 @@ CORE_INTERFACE = {
     "kvstore.base.audit_events",
     "kvstore.base.audit_notes",
     "kvstore.base.bounded_cache",
+    "kvstore.base.disk_size",
     "kvstore.base.extension",
     "kvstore.base.extras",
     "kvstore.base.parsing.fast_json",

@@ -76,7 +76,7 @@ zookeeper:
 
 # One volume per member. Kubernetes does not allow these to change after installation.
 persistence:
-  # Also determines the quota of a new cluster: 1 GiB for 10Gi, and 2 GiB for 18Gi or more.
+  # Also determines the quota, which needs four times its size plus 1 GiB: 1 GiB for 5Gi, and 2 GiB for 9Gi or more.
   size: 10Gi
   # Default: the cluster's default class.
   storageClass: ""

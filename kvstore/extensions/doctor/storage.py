@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.base.disk_size import required_disk_bytes
 from kvstore.cli.interface import divergences, size
 from kvstore.extensions.doctor.findings import Finding, Findings, Severity, not_checked
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation, latency
@@ -37,7 +38,9 @@ def disks(cluster: ClusterObservation) -> Findings:
     """Reports slow, stalled and full disks."""
     for member in cluster.responding:
         name, metrics = member.name, member.metrics
-        free = metrics.value("kvstore_disk_free_bytes")
+        missing = metrics.value("kvstore_disk_missing_bytes")
+        # A member may use all of a disk that is large enough, and frees its own files in time.
+        free = None if missing == 0 else metrics.value("kvstore_disk_free_bytes")
         if metrics.value("kvstore_disk_stalled"):
             yield Finding("critical", name, "the disk is stalled", "Repair or replace the disk.")
         elif metrics.value("kvstore_member_fenced") or (
@@ -47,7 +50,10 @@ def disks(cluster: ClusterObservation) -> Findings:
             yield Finding("critical", name, "the disk is full, so it rejects requests", remedy)
         elif free is not None and free < _LOW_DISK_BYTES:
             message = f"only {size(int(free))} of disk space is free"
-            yield Finding("warning", name, message, "Free disk space, or enlarge the volume.")
+            remedy = "Free disk space, or enlarge the volume."
+            if member.quota_bytes is not None and member.quota_bytes > 0:
+                remedy += f" The quota needs {size(required_disk_bytes(member.quota_bytes))}."
+            yield Finding("warning", name, message, remedy)
         if repairs := sum(metrics.by("kvstore_repairs_total", "kind").values()):
             message = f"corrupt files were repaired {repairs:.0f} times"
             remedy = "Check the disk. Then delete member/repairs and restart to reset the count."

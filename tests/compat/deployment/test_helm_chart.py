@@ -20,6 +20,7 @@ import pytest
 import yaml
 from cryptography import x509
 
+from kvstore.base.disk_size import required_disk_bytes
 from kvstore.base.network.peer_policy import PeerPolicy
 from kvstore.server.config import build_config
 from kvstore.server.settings import read_settings
@@ -638,17 +639,17 @@ def test_the_quota_fits_new_volumes_and_never_shrinks_for_data(port: int, tmp_pa
         release.uninstall()
         return quota
 
-    assert install("1Ti") == install("18Gi") == 2 * GIB
+    assert install("1Ti") == install("10Gi") == install("9Gi") == 2 * GIB
     restore = {"backup": {"existingClaim": "b"}, "restore": {"from": "latest"}}
-    assert install("10Gi", **restore) == 2 * GIB
+    assert install("5Gi", **restore) == 2 * GIB
     for each in release.get("persistentvolumeclaims", "")["items"]:
         path = release.path("persistentvolumeclaims", each["metadata"]["name"])
         release.api.request("PATCH", path, {"metadata": {"finalizers": None}})
         release.api.request("DELETE", path)
     assert install("512Mi") == GIB // 32
-    assert install("6.5G") == (6_500_000_000 - 2 * GIB) // 8
+    assert required_disk_bytes(install("4.5G")) == 4_500_000_000
     create_claim(release)
-    assert install("10Gi") == install("4Gi") == GIB
+    assert install("5Gi") == install("4Gi") == GIB
 
     release.apply({"extraArgs": ["--quota-backend-bytes=4294967296"]})
     assert "KVSTORE_QUOTA_BACKEND_BYTES" not in member_variables(release)

@@ -18,6 +18,7 @@ import pytest
 from kvstore.pb import rpc_pb2
 from tests.process.faults.lmdb_pages import PAGE_BYTES, regions
 from tests.sim.campaigns import counts
+from tests.support.faults.cluster import documented_disks
 from tests.support.ports import free_ports
 from tests.support.rpc import Rpc
 from tests.support.runner import nightly_seeds
@@ -41,6 +42,7 @@ FILES = {
 WEIGHTS = (5, 3, 6, 4, 1, 1, 1)
 KINDS = ("flip", "zeroed page", "misplaced page", "truncation", "deletion", "read error")
 STARTS_MAX = 3
+QUOTA_BYTES = 16 * 1024**2
 
 
 def offset_in_use(path: Path, rng: random.Random) -> int:
@@ -124,7 +126,10 @@ def supervise(server: Server, model: Model) -> None:
 @pytest.mark.parametrize("damages", [2, nightly(500)])
 def test_a_damaged_member_repairs_itself(tmp_path: Path, damages: int) -> None:
     rng, applied = random.Random(nightly_seeds.NIGHT), Counter()
-    with make_cluster(tmp_path, size=3, argv=SERVER) as cluster:
+    flags = [f"--quota-backend-bytes={QUOTA_BYTES}"]
+    cluster = make_cluster(tmp_path, size=3, argv=SERVER, extra=flags)
+    # Mounting requires root, which only the nightly run has for certain.
+    with documented_disks(cluster.servers if damages > 2 else (), QUOTA_BYTES), cluster:
         model = Model(cluster, rng)
         model.write(60)
         while applied.total() < damages:

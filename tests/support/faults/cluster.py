@@ -11,12 +11,13 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 import grpc
 import pytest
 
+from kvstore.base.disk_size import required_disk_bytes
 from kvstore.pb import rpc_pb2
 from tests.support.builds import ROOT
 from tests.support.faults.proxy import PeerProxy
@@ -32,6 +33,7 @@ __all__ = (
     "HEALTHY_S",
     "FaultCluster",
     "cli",
+    "documented_disks",
     "mounted",
     "fill_disk",
     "until",
@@ -47,15 +49,46 @@ HEALTHY_S = 30.0
 two seconds and a process start one or two."""
 
 
+_TMPFS_BYTES_MAX = 2 * 1024**3
+
+
 @contextmanager
-def mounted(directory: Path, *, mib: int) -> Iterator[None]:
+def documented_disks(servers: Sequence[Server], quota_bytes: int) -> Iterator[None]:
+    """Gives each server, before it starts, a disk with exactly the space that the quota needs.
+
+    A large one is an ext4 image, because a tmpfs would take too much memory.
+    """
+    size_bytes = required_disk_bytes(quota_bytes)
+    with ExitStack() as stack:
+        for server in servers:
+            directory = server.data_dir
+            directory.mkdir(mode=0o700)
+            if size_bytes <= _TMPFS_BYTES_MAX:
+                stack.enter_context(mounted(directory, mib=size_bytes >> 20))
+            else:
+                image = directory.with_suffix(".ext4")
+                stack.callback(image.unlink, missing_ok=True)
+                make = ["mkfs.ext4", "-q", "-m0", str(image), f"{size_bytes * 9 // 8 >> 20}m"]
+                subprocess.run(make, check=True, capture_output=True)
+                stack.enter_context(_mounted(directory, "-o", "loop,discard", str(image)))
+                fill_disk(directory, size_bytes)
+            directory.chmod(0o700)
+        yield
+
+
+def mounted(directory: Path, *, mib: int) -> AbstractContextManager[None]:
     """Mounts a tmpfs of the given size at `directory`. Requires root."""
-    command = ["mount", "-t", "tmpfs", "-o", f"size={mib}m", "tmpfs", str(directory)]
+    return _mounted(directory, "-t", "tmpfs", "-o", f"size={mib}m", "tmpfs")
+
+
+@contextmanager
+def _mounted(directory: Path, *arguments: str) -> Iterator[None]:
+    command = ["mount", *arguments, str(directory)]
     if os.geteuid() != 0 or shutil.which("mount") is None:
-        pytest.skip("mounting a tmpfs requires root")
+        pytest.skip("mounting a file system requires root")
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode != 0:
-        pytest.skip(f"cannot mount a tmpfs here: {done.stderr.strip()}")
+        pytest.skip(f"cannot mount a file system here: {done.stderr.strip()}")
     try:
         yield
     finally:

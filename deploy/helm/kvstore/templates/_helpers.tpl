@@ -243,16 +243,15 @@ storageClassName: {{ quote . }}
 {{- end }}
 
 {{/*
-The largest quota that fits persistence.size, up to the server's default of 2 GiB. A member can need eight times its quota
-plus 2 GiB. A volume of less than 4 GiB keeps half of its size in reserve instead.
+The largest quota that fits persistence.size, up to the server's default of 2 GiB. A member needs four times its quota
+plus 1 GiB. The quota is at least 32 MiB.
 */}}
 {{- define "kvstore.quotaBytes" -}}
 {{- $size := .Values.persistence.size }}
 {{- $units := dict "M" 1e6 "G" 1e9 "T" 1e12 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
 {{- $bytes := mulf (regexFind "^[0-9.]+" $size) (get $units (regexFind "[A-Za-z]+$" $size)) | int64 }}
-{{- $twoGiB := 2147483648 }}
-{{- $reserve := min $twoGiB (div $bytes 2) }}
-{{- min $twoGiB (div (sub $bytes $reserve) 8) }}
+{{- $oneGiB := 1073741824 }}
+{{- div (sub $bytes $oneGiB) 4 | max (div $oneGiB 32) | min (mul 2 $oneGiB) }}
 {{- end }}
 
 {{/*
