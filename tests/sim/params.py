@@ -196,8 +196,6 @@ _ALWAYS: Final = (
     # Members check free space only in seeds with the "short disks" fault.
     ("kvstore.store.node.data.disk_space.MIN_FREE_DISK_BYTES", 0),
     ("kvstore.store.node.data.disk_space.ENOUGH_FREE_DISK_BYTES", 0),
-    # Short simulated disks have less space than a real WAL segment, but still receive snapshots.
-    ("kvstore.store.storage.snapshot.SEGMENT_BYTES", 0),
     # Simulated disks respond within a second, and few seeds outlast the default timeout.
     ("kvstore.store.node.timing.DISK_TIMEOUT_S", 1.5),
 )
@@ -391,6 +389,9 @@ def _members(params: Params, rng: Prng) -> None:
         # Otherwise simulated stores have too few deleted keys to index them.
         params.bounds["kvstore.store.statemachine.mvcc.STALE_RUN"] = 2
         params.bounds["kvstore.store.statemachine.compaction.dead_ranges.DEAD_SCAN_MIN"] = 3
+    if rng.fork("live snapshots").chance(1, 2):
+        # Otherwise simulated stores are too small to be streamed.
+        params.bounds["kvstore.store.node.data.snapshot_sending.LIVE_SNAPSHOT_MIN_BYTES"] = 0
     params.slow_disk_per_mille = rng.pick((0, 0, 5, 50))
     params.watch_progress_interval_s = rng.pick((0.5, 5.0, 600.0))
     params.hash_check_s = rng.pick((1.0, 10.0))

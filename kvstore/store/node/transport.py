@@ -7,6 +7,7 @@ data.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
@@ -100,6 +101,14 @@ async def accept_version(_peer_id: int) -> str:
     return ""
 
 
+type OfferHandler = Callable[[int, asyncio.Future[None]], Awaitable[bool]]
+
+
+async def accept_offer(_size_bytes: int, _transfer: asyncio.Future[None]) -> bool:
+    """An `OfferHandler` for a disk that is large enough."""
+    return True
+
+
 async def no_preparation(_meta: SnapshotMeta, _path: Path) -> None:
     """Does nothing, for a member that needs no snapshot preparation."""
 
@@ -114,6 +123,8 @@ class LocalMember:
     metrics: Metrics
     snapshot_dir: Path
     """The directory for received snapshot files, which use the storage layer's names."""
+    received_store: Path
+    """The file to which a snapshot's store is extracted. `prepare_snapshot` takes it over."""
     on_messages: Callable[[Sequence[Message]], None]
     on_unreachable: Callable[[int], None]
     """Called when a peer's connection is lost or messages to it are dropped."""
@@ -131,9 +142,9 @@ class LocalMember:
     """Called when a peer reports that this member was removed."""
     prepare_snapshot: Callable[[SnapshotMeta, Path], Awaitable[None]] = no_preparation
     """Called before `on_snapshot`. Raises StorageError if the snapshot cannot be accepted now."""
-    on_snapshot_offered: Callable[[int, Callable[[], bool]], object] = lambda _size, _is_done: None
-    """Called before the free space is checked, with a snapshot's size in bytes and a function that
-    returns whether its transfer has ended."""
+    on_snapshot_offered: OfferHandler = accept_offer
+    """Reserves the disk space for a snapshot of this size until its transfer has ended. Returns
+    whether there is also space to extract the store meanwhile. Raises StorageError."""
     admits: Callable[[int, Sequence[str]], bool] = lambda _member_id, _urls: True
     """Returns whether an unknown peer may connect, given its ID and peer URLs."""
     version_rejection: Callable[[int], Awaitable[str]] = accept_version
@@ -148,6 +159,18 @@ class LocalMember:
     def restore_identity(self) -> RestoreIdentity:
         """Returns what this member tells its peers about the restore that its data comes from."""
         return RestoreIdentity(self.incarnation().id, self.directory_id)
+
+
+class SnapshotContent(Protocol):
+    """The bytes of a snapshot file, which may be generated as they are read."""
+
+    size_bytes: int
+
+    async def read(self) -> bytes:
+        """Returns the next block, or b"" at the end. Raises StorageError.
+
+        The last block is returned only when all content is known to be intact.
+        """
 
 
 class PeerTransport(Protocol):
@@ -165,7 +188,9 @@ class PeerTransport(Protocol):
     def send(self, peer_id: int, messages: Sequence[Message]) -> None:
         """Sends one turn's messages to a peer as a batch. They may be dropped."""
 
-    async def send_snapshot(self, peer_id: int, message: InstallSnapshot, path: Path) -> bool:
+    async def send_snapshot(
+        self, peer_id: int, message: InstallSnapshot, content: SnapshotContent
+    ) -> bool:
         """Sends a snapshot message and its file. Returns whether the peer accepted the snapshot."""
 
     async def call(self, peer_id: int, method: str, payload: bytes, timeout_s: float) -> bytes:

@@ -55,6 +55,7 @@ class Layout:
         self.db = self.member / "db"
         self.store = self.db / STORE_NAME
         self.next_store = self.db / "next.mdb"
+        self.received_store = self.db / "next.received"
         self.discarded_store = self.db / f"{STORE_NAME}.aside"
         self.store_mark = self.db / "store.mark"
         self.lock_file = self.member / "lock"

@@ -308,6 +308,8 @@ class DiskSpace:
         """
 
         def lacking_bytes() -> int:
+            if not size_bytes:
+                return 0
             if essential:
                 return size_bytes + _floor_bytes() - self._available_bytes
             return size_bytes + ENOUGH_FREE_DISK_BYTES - self._room_bytes

@@ -24,7 +24,7 @@ class DiskUsage:
     spare_snapshot_bytes: int
     """The part of `snapshot_bytes` that the newest snapshot does not take."""
     unfinished_bytes: int
-    """The snapshots, stores and spools that are being written."""
+    """The snapshots and stores that are being written."""
     damaged_data_bytes: int
     damaged_log_bytes: int
     old_segment_bytes: int
@@ -54,7 +54,8 @@ def measure_usage(disk: Disk, layout: Layout) -> DiskUsage:
         snapshot_bytes=sum(snapshot_sizes),
         spare_snapshot_bytes=sum(snapshot_sizes[1:]),
         unfinished_bytes=(
-            total(layout.snap, lambda name: name.endswith(".tmp")) + disk.size(layout.next_store)
+            total(layout.snap, lambda name: name.endswith(".tmp"))
+            + sum(map(disk.size, (layout.next_store, layout.received_store)))
         ),
         damaged_data_bytes=total(layout.snap, is_damaged) + disk.size(layout.discarded_store),
         damaged_log_bytes=total(layout.wal, is_damaged),

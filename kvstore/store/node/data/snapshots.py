@@ -134,7 +134,8 @@ class Snapshots:
         if self._copies_held or not self._files.store_open:
             return False  # The store is being replaced.
         if self._files.is_frozen:
-            return self.latest is None and not runtime.space.has_reservations
+            is_installing = runtime.core.raft.pending_snapshot is not None
+            return self.latest is None and not (is_installing or runtime.space.has_reservations)
         since = self.latest.index if self.latest is not None else 0
         applied = runtime.core.applier.applied_index
         if applied > since and (

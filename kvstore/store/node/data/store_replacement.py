@@ -13,11 +13,11 @@ from typing import Protocol
 
 from kvstore.base.tasks import shielded
 from kvstore.errors import STOPPED, TIMEOUT, Code, EtcdError
-from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.sparse_pages import measure_sparse_bytes
+from kvstore.store.node.data.store_streams import StoreStreams
 from kvstore.store.node.limits import DEFRAG_REPLAY_BYTES, DEFRAG_REPLAY_ENTRIES
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import StorageError
@@ -34,7 +34,7 @@ class _Runtime(StorageContext, Protocol):
     """The part of `MemberRuntime` that store replacement uses."""
 
     snapshots: Snapshots
-    backups: Backups
+    streams: StoreStreams
     space: DiskSpace
 
 
@@ -143,7 +143,7 @@ class StoreSwaps:
             if len(entries) > DEFRAG_REPLAY_ENTRIES or applier.recorded_bytes > DEFRAG_REPLAY_BYTES:
                 runtime.core.pause()
         copy.result()
-        await runtime.backups.detach_from_store()
+        await runtime.streams.detach_from_store()
         runtime.core.pause()
         await self.quiesce()
         if entries:
@@ -162,12 +162,18 @@ class StoreSwaps:
             await asyncio.sleep(_POLL_S)
         core.hub.restored()  # Makes replaying watchers release their view.
 
-    async def take_next_store(self) -> StateMachine:
-        """Closes the store and opens the next one, in the copy thread."""
+    async def take_next_store(self, snapshot: SnapshotMeta | None = None) -> StateMachine:
+        """Closes the store and opens the next one, in the copy thread.
+
+        With a `snapshot`, the next store is extracted from it, into the space of the old one.
+        """
         runtime = self._runtime
         files = runtime.opened.files
 
         def replace() -> StateMachine:
+            if snapshot is not None:
+                files.remove_store()
+                files.extract_store(snapshot.index, snapshot.term)
             return StateMachine(files.take_next_store(), files.machine_config)
 
         files.begin_swap()

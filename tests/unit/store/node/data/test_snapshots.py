@@ -7,7 +7,7 @@ import logging
 import os
 import threading
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -23,7 +23,6 @@ from kvstore.store.statemachine import CommandKind
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import Disk, OsDisk
 from kvstore.store.storage.errors import NoSpaceError, StorageError
-from kvstore.store.storage.limits import SEGMENT_BYTES
 from kvstore.store.storage.lmdb.store import LmdbStore
 from raft.messages import InstallSnapshot
 from raft.node import RaftNode
@@ -179,7 +178,7 @@ async def test_followers_cancel_only_a_periodic_snapshot_that_is_too_old(
 async def test_a_snapshot_for_a_follower_replaces_the_periodic_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    resume, begun, checks = threading.Event(), [], AsyncMock()
+    resume, begun, checks = threading.Event(), [], Mock()
 
     def pause(name: str) -> None:
         if name == "snapshot.begun":
@@ -205,8 +204,8 @@ async def test_a_snapshot_for_a_follower_replaces_the_periodic_one(
             checks.reset_mock()
             checks.side_effect = resume.set
             sent = await snapshots.usable()
-            finished_at = checks.await_count
-            await until_async(lambda: checks.await_count > finished_at + 1)
+            finished_at = checks.call_count
+            await until_async(lambda: checks.call_count > finished_at + 1)
         finally:
             faults.install(None)
         assert len(begun) == 1
@@ -435,7 +434,6 @@ async def test_a_second_snapshot_waits_until_it_leaves_enough_space(
 async def test_a_follower_removes_its_spare_snapshot_to_receive_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The free space fits the snapshot and its store, but not the WAL segment that follows them."""
     async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
         leader = await nodes.leader()
         behind = next(node for node in nodes.by_name.values() if node is not leader)
@@ -449,15 +447,15 @@ async def test_a_follower_removes_its_spare_snapshot_to_receive_one(
         await forget_logs(leader)
 
         def free_bytes(_disk: Disk, path: Path) -> int:
-            return SEGMENT_BYTES if path == spare.parent and spare.exists() else 1 << 40
+            return MIN_FREE_DISK_BYTES // 4 if path == spare.parent and spare.exists() else 1 << 40
 
-        # Scale the limits down, so that only the offered snapshot lacks space.
-        for name in ("snapshots.ENOUGH", "free_space.ENOUGH", "free_space.MIN"):
-            monkeypatch.setattr(f"kvstore.store.node.data.{name}_FREE_DISK_BYTES", SEGMENT_BYTES)
+        # Only the offer shall free space.
+        monkeypatch.setattr(DiskSpace, "_free_in_background", AsyncMock())
+        monkeypatch.setattr(DiskSpace, "is_short", lambda *_, **__: False)
         monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until_async(lambda: back.revision == leader.revision)
-        assert "the snapshot needs 64 MiB" in caplog.text
+        assert not spare.exists() and "rejected the snapshot" not in caplog.text
         await until_async(lambda: len(runtime_of(back).opened.files.snapshots()) == 2)
 
 

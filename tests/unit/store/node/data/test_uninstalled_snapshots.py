@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.base import faults
+from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES
 from kvstore.store.node.peer_rpc import DISK_SHORT
@@ -112,12 +113,14 @@ async def test_an_offer_removes_the_file_of_an_interrupted_transfer(
         own = {*unused.parent.iterdir()} - {unused}
         when_checked = []
 
-        def check_free_space(_disk, directory, _size_bytes):
-            when_checked.append({*directory.glob("*.kvs")})
+        reserve = DiskSpace.reserve
 
-        monkeypatch.setattr(
-            "kvstore.store.peers.snapshot_transfer.check_free_space", check_free_space
-        )
+        def check_and_reserve(space, purpose, *arguments, **options):
+            if "leader" in purpose:
+                when_checked.append({*unused.parent.glob("*.kvs")})
+            return reserve(space, purpose, *arguments, **options)
+
+        monkeypatch.setattr(DiskSpace, "reserve", check_and_reserve)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until_async(lambda: back.revision == leader.revision)
         assert own <= when_checked[0] and unused not in when_checked[0]
@@ -263,7 +266,8 @@ async def test_a_deferred_snapshot_survives_another_offer(
         runtime, leader = runtime_of(follower), await nodes.leader()
         files = runtime.opened.files.snapshots()
         assert files[0].index == runtime.core.raft.pending_snapshot.index
-        runtime.installer.offered(ENOUGH_FREE_DISK_BYTES, lambda: True)
+        await runtime.installer.offered(ENOUGH_FREE_DISK_BYTES, transfer := asyncio.Future())
+        transfer.set_result(None)
         assert runtime.opened.files.snapshots() == files
         resume()
         await until_async(lambda: follower.revision == leader.revision)
@@ -300,7 +304,10 @@ async def test_a_prepared_store_is_removed_after_the_log_has_passed_its_snapshot
         leader = await nodes.leader()
         runtime = runtime_of(next(node for node in nodes.by_name.values() if node is not leader))
         files = runtime.opened.files
-        await runtime.installer.prepare_store(files.snapshot_meta(files.snapshots()[0]))
+        meta = files.snapshot_meta(files.snapshots()[0])
+        await runtime.installer.prepare_store(
+            meta, lambda stop: files.extract_store(meta.index, meta.term, stop)
+        )
         assert files._next_store.exists()
 
         def free_bytes(_disk, path):
