@@ -194,8 +194,8 @@ _ALWAYS: Final = (
     # The watchdog only counts long iterations, and simulated iterations take no time.
     ("kvstore.store.node.loop._WATCHDOG_S", 2.0),
     # Members check free space only in seeds with the "short disks" fault.
-    ("kvstore.store.node.data.disk_space.MIN_FREE_DISK_BYTES", 0),
-    ("kvstore.store.node.data.disk_space.ENOUGH_FREE_DISK_BYTES", 0),
+    ("kvstore.store.node.data.disk_account.MIN_FREE_DISK_BYTES", 0),
+    ("kvstore.store.node.data.disk_account.ENOUGH_FREE_DISK_BYTES", 0),
     # Simulated disks respond within a second, and few seeds outlast the default timeout.
     ("kvstore.store.node.timing.DISK_TIMEOUT_S", 1.5),
 )
@@ -646,8 +646,8 @@ def enable_low_disk_space(params: Params, rng: Prng) -> None:
     """Enables low disk space faults and the members' free space checks."""
     params.rates[SHORT_DISKS] = rng.pick((0.3, 1.0))
     check_s = rng.pick((0.1, 1.0))
-    params.bounds["kvstore.store.node.data.disk_space.MIN_FREE_DISK_BYTES"] = MIN_FREE_BYTES
-    params.bounds["kvstore.store.node.data.disk_space.ENOUGH_FREE_DISK_BYTES"] = ENOUGH_FREE_BYTES
+    params.bounds["kvstore.store.node.data.disk_account.MIN_FREE_DISK_BYTES"] = MIN_FREE_BYTES
+    params.bounds["kvstore.store.node.data.disk_account.ENOUGH_FREE_DISK_BYTES"] = ENOUGH_FREE_BYTES
     params.bounds["kvstore.store.node.data.free_space.DISK_CHECK_S"] = check_s
     params.bounds["kvstore.store.node.data.free_space.DISK_REPORT_TTL_S"] = 5 * check_s
 

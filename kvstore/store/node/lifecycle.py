@@ -36,6 +36,7 @@ from kvstore.store.node.interfaces import Overlay
 from kvstore.store.node.limits import (
     STOP_TRANSFER_S,
     SWEEP_IDLE_S,
+    SWEEP_QUOTA_BYTES,
     SWEEP_SCAN_FACTOR,
     SWEEP_SLICE_REVISIONS,
     SWEEP_SLICES,
@@ -468,9 +469,9 @@ class MemberRuntime:
         task.add_done_callback(report)
         self._install = task
 
-    def reserve_segment(self, write: Callable[[], None]) -> None:
+    def reserve_segment(self, size_bytes: int, write: Callable[[], None]) -> None:
         """Calls `write` once there is disk space for another WAL segment."""
-        self.space.reserve_segment(write)
+        self.space.reserve_segment(size_bytes, write)
 
     def background(self) -> bool:
         """Runs one slice of the compaction sweep, followed by the same delay as in etcd.
@@ -481,8 +482,11 @@ class MemberRuntime:
         core, machine = self.core, self.core.machine
         if core.applier.is_held and not machine.swept:
             return False
+        revisions = SWEEP_SLICE_REVISIONS
+        if self.config.quota_bytes > 0:
+            revisions = min(revisions, self.config.quota_bytes // SWEEP_QUOTA_BYTES + 1)
         if machine.is_sweep_behind(2):
-            machine.sweep(SWEEP_SLICE_REVISIONS)
+            machine.sweep(revisions)
             return True
         if machine.swept or self._sweep_delayed:
             self._notify_swept()
@@ -491,14 +495,14 @@ class MemberRuntime:
         if activity != self._activity:
             self._activity, self._active_at = activity, now
         if not self._sweep_slices or self._active_at < now:
-            machine.sweep(1 if faults.maybe("sweep.one_revision") else SWEEP_SLICE_REVISIONS)
+            machine.sweep(1 if faults.maybe("sweep.one_revision") else revisions)
             self._notify_swept()
             self._sweep_slices += 1
             idle = now - self._active_at >= SWEEP_IDLE_S
             if idle and self._sweep_slices < SWEEP_SLICES and not machine.swept:
                 return True
         config = self.config
-        scanned = self._sweep_slices * SWEEP_SLICE_REVISIONS * SWEEP_SCAN_FACTOR
+        scanned = self._sweep_slices * revisions * SWEEP_SCAN_FACTOR
         delay_s = config.compaction_sleep_ms / 1000 * scanned / config.compaction_batch_limit
         self._sweep_slices = 0
         self._sweep_delayed = True
@@ -529,7 +533,7 @@ class MemberRuntime:
         self.on_tick()
         self.durable_members()
         self.scrubber.tick()
-        self.space.tick()
+        self.space.growth.tick()
         if self._campaigns_first:
             self._advance_election()
 

@@ -343,6 +343,9 @@ SWEEP_SLICE_REVISIONS = 100
 SWEEP_SCAN_FACTOR = 5
 """The number of superseding revisions per sweep slice (1 to 3 ms), and the factor by which more
 revisions may be scanned to find them. Slices are followed by the same delay as in etcd."""
+SWEEP_QUOTA_BYTES = 128 * 1024
+"""A slice has at most one revision per this much of the quota, because the file needs space for a
+copy of each page that it changes."""
 SWEEP_SLICES = 10
 SWEEP_IDLE_S = 0.1
 """After this much idle time, the sweep runs this many slices between delays instead of one."""

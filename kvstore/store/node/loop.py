@@ -73,7 +73,7 @@ class LoopDelegate(Protocol):
     def begin_install(self, persist: Persist) -> None:
         """Installs `persist.snapshot`, in the background, then calls `MemberLoop.installed`."""
 
-    def reserve_segment(self, write: Callable[[], None]) -> None:
+    def reserve_segment(self, size_bytes: int, write: Callable[[], None]) -> None:
         """Calls `write` once there is disk space for another WAL segment."""
 
     def background(self) -> bool:
@@ -423,8 +423,8 @@ class MemberLoop:
 
         self._writing = True
         self._wrote_entries = len(persist.entries)
-        if wal.starts_segment(batch):
-            self._delegate.reserve_segment(lambda: self.disk.submit(write, report))
+        if segment_bytes := wal.new_segment_bytes(batch):
+            self._delegate.reserve_segment(segment_bytes, lambda: self.disk.submit(write, report))
         else:
             self.disk.submit(write, report)
 

@@ -11,7 +11,7 @@ from tests.sim.networking.client_network import CallStatus
 from tests.sim.params import ENOUGH_FREE_BYTES, MIN_FREE_BYTES
 from tests.sim.scenarios.scripted_cluster import KEY, directed
 
-_MODULE = "kvstore.store.node.data.disk_space."
+_MODULE = "kvstore.store.node.data.disk_account."
 
 
 @pytest.mark.parametrize("full_for_s", [3.1, 3.5, 3.9])

@@ -18,6 +18,7 @@ class DiskUsage:
 
     data_dir: Path
     data_free_bytes: int
+    log_dir: Path
     log_free_bytes: int
     is_log_on_data_disk: bool
     snapshot_bytes: int
@@ -29,6 +30,16 @@ class DiskUsage:
     damaged_log_bytes: int
     old_segment_bytes: int
     """All segments except the one that is being written."""
+
+    @property
+    def least_free_bytes(self) -> int:
+        """The free space on the fuller disk."""
+        return min(self.data_free_bytes, self.log_free_bytes)
+
+    @property
+    def fullest_dir(self) -> Path:
+        """A directory on the fuller disk."""
+        return self.log_dir if self.log_free_bytes < self.data_free_bytes else self.data_dir
 
 
 def measure_usage(disk: Disk, layout: Layout) -> DiskUsage:
@@ -49,6 +60,7 @@ def measure_usage(disk: Disk, layout: Layout) -> DiskUsage:
     return DiskUsage(
         data_dir=data_dir,
         data_free_bytes=data_free_bytes,
+        log_dir=layout.wal,
         log_free_bytes=disk.free_bytes(layout.wal),
         is_log_on_data_disk=disk.device(layout.wal) == disk.device(data_dir),
         snapshot_bytes=sum(snapshot_sizes),

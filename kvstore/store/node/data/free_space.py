@@ -38,6 +38,7 @@ from kvstore.store.node.limits import (
 from kvstore.store.node.peer_rpc import DISK_SHORT, DISK_STALLED, MALFORMED_REQUEST, PeerRpcClient
 from kvstore.store.node.threads import Report
 from kvstore.store.node.transport import PeerTransport
+from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
 from raft.messages import Append, CommitNotice, Heartbeat, InstallSnapshot, Message, TimeoutNow
 from raft.types import NO_NODE
 
@@ -100,12 +101,13 @@ class DiskMonitor:
     @property
     def free_bytes(self) -> int:
         """The free space on the fuller disk at the last measurement."""
-        return self._runtime.space.free_bytes
+        return self._runtime.space.account.usage.least_free_bytes
 
     @property
     def missing_bytes(self) -> int:
-        """See `DiskSpace.missing_bytes`."""
-        return self._runtime.space.missing_bytes
+        """How much disk space the member lacks for its quota."""
+        quota_bytes = self._runtime.config.quota_bytes or DEFAULT_QUOTA_BYTES
+        return self._runtime.space.account.missing_bytes(quota_bytes)
 
     @property
     def hears_leader(self) -> bool:
@@ -174,7 +176,7 @@ class DiskMonitor:
             _LOG.warning(
                 "%d MiB are free on the disk of %s: %s",
                 self.free_bytes >> 20,
-                self._runtime.space.fullest_dir,
+                self._runtime.space.account.usage.fullest_dir,
                 f"too little; at least {ENOUGH_FREE_DISK_BYTES >> 20} MiB are required to resume"
                 if is_short
                 else "sufficient again",

@@ -28,7 +28,8 @@ from typing import Protocol
 from kvstore.base import faults
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.store.node.data.directory import SnapshotFile
-from kvstore.store.node.data.disk_space import DiskSpace, Reservation
+from kvstore.store.node.data.disk_account import Reservation
+from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.limits import (
     LOG_BEHIND_SNAPSHOT_BYTES,
@@ -135,7 +136,7 @@ class Snapshots:
             return False  # The store is being replaced.
         if self._files.is_frozen:
             is_installing = runtime.core.raft.pending_snapshot is not None
-            return self.latest is None and not (is_installing or runtime.space.has_reservations)
+            return self.latest is None and not (is_installing or runtime.space.is_busy)
         since = self.latest.index if self.latest is not None else 0
         applied = runtime.core.applier.applied_index
         if applied > since and (
@@ -153,7 +154,7 @@ class Snapshots:
 
         If that file were corrupt, the member would lose its state at the next power failure.
         """
-        if self.latest is not None and not self._runtime.space.has_space_for_copies(2):
+        if self.latest is not None and not self._runtime.space.account.has_space_for_copies(2):
             return False  # It would be removed again, to keep space for the next one.
         floor = self._runtime.core.raft.floor_index
         usable = [file for file in self.retained if floor <= file.index <= applied]
@@ -228,7 +229,7 @@ class Snapshots:
         async with self._create_lock:
             if runtime.opened.wal.segment_end(runtime.core.raft.applied_index):
                 with await self._reserve(essential=True):
-                    snapshot = await self._write(runtime.space.is_tight, self.is_held)
+                    snapshot = await self._write(runtime.space.account.is_tight, self.is_held)
                     through = runtime.opened.wal.segment_end(snapshot.index)
                     await self._retain_only(snapshot, through)
 
@@ -327,7 +328,7 @@ class Snapshots:
         if self.latest is not None and self._is_recent(self.latest.index):
             return self.latest
         # On a nearly full disk, the snapshot in progress may be the last one that fits.
-        has_space = self._runtime.space.has_space_for_copies(1)
+        has_space = self._runtime.space.account.has_space_for_copies(1)
         if has_space and not self._is_recent(self._periodic_index):
             self._periodic_index = 0
         return await self.make(awaited=True)

@@ -71,7 +71,8 @@ class StoreSwaps:
     async def defragment(self, *, essential: bool = True) -> None:
         """Rewrites the store file compactly. Raises EtcdError on failure or shutdown.
 
-        `essential` applies to the disk space for the copy (see `DiskSpace.reserve`).
+        Unless it is `essential`, it takes only spare disk space (see `DiskSpace.reserve`), and
+        leaves the gaps that the next updates would open again.
         """
         # A client that disconnects or times out must not interrupt the swap: the member would
         # resume on a store that a thread is closing.
@@ -82,11 +83,13 @@ class StoreSwaps:
         if self.closed:
             raise STOPPED
         # Applies wait for a store at its limit, so there is no time to measure its gaps.
-        repack = runtime.space.file_limit_reached.is_set()
+        repack = runtime.space.growth.limit_reached.is_set()
         if not repack:
             await measure_sparse_bytes(runtime.core, lambda: self.closed)
         in_use_bytes = runtime.opened.files.store_sizes().in_use_bytes
-        repack |= runtime.core.machine.repacking_gain_bytes > in_use_bytes // 8
+        machine = runtime.core.machine
+        gap_bytes = (machine.sparse_bytes or 0) if essential else machine.repacking_gain_bytes
+        repack |= gap_bytes > in_use_bytes // 8
         try:
             reservation = await runtime.space.reserve(
                 "a defragmented store", in_use_bytes, essential=essential

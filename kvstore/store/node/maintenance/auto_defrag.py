@@ -49,15 +49,15 @@ class AutoDefrag:
 
     async def run(self) -> None:
         """Checks the store until it is canceled."""
-        runtime, space = self._runtime, self._runtime.space
+        runtime, growth = self._runtime, self._runtime.space.growth
         while True:
             # The different intervals keep two members from declining each other every time.
             rank = sum(member < runtime.member_id for member in runtime.core.machine.members)
-            await wait_event(space.file_limit_reached, DEFRAG_CHECK_S * (1 + rank / 10))
+            await wait_event(growth.limit_reached, DEFRAG_CHECK_S * (1 + rank / 10))
             if runtime.swaps.is_active:
                 await runtime.swaps.wait_idle()
-                space.file_limit_reached.clear()  # The next tick examines the new store.
-            elif space.file_limit_reached.is_set():
+                growth.limit_reached.clear()  # The next tick examines the new store.
+            elif growth.limit_reached.is_set():
                 await self._attempt(is_urgent=True)
             elif runtime.core.clock() >= self._retry_at and runtime.core.machine.swept:
                 await self._check()
@@ -71,8 +71,12 @@ class AutoDefrag:
         is_needed = total - packed >= max(quota, packed) // 4 and (
             total >= quota * 0.9 or in_use <= total // 4
         )
-        is_near_limit = is_needed and total >= quota * _NEAR_LIMIT and runtime.space.limits_file
-        if is_near_limit or (runtime.space.is_tight and total - in_use >= _WORTHWHILE_BYTES):
+        is_near_limit = (
+            is_needed and total >= quota * _NEAR_LIMIT and runtime.space.growth.has_limit
+        )
+        if is_near_limit or (
+            runtime.space.account.is_tight and total - in_use >= _WORTHWHILE_BYTES
+        ):
             await self._attempt(is_urgent=True)
         elif is_needed and not (runtime.disk_monitor.problem or runtime.repairing):
             await self._attempt(is_urgent=False)
@@ -80,6 +84,7 @@ class AutoDefrag:
     async def _attempt(self, *, is_urgent: bool) -> None:
         runtime = self._runtime
         before = runtime.opened.files.store_sizes().total_bytes
+        overshoot_bytes = runtime.space.growth.overshoot_bytes
         self._intends = True
         try:
             if not (is_urgent or await self._take_turn()):
@@ -94,7 +99,7 @@ class AutoDefrag:
         finally:
             self._intends = False
         if not runtime.swaps.is_active:
-            runtime.space.defragmented(before)
+            runtime.space.growth.defragmented(overshoot_bytes)
 
     async def _take_turn(self) -> bool:
         """Returns whether the cluster can spare this member, which then no longer leads."""

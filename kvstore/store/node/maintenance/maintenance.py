@@ -162,14 +162,14 @@ class Maintenance:
             self._node,
             self.quota,
             self.features,
-            self._runtime.space,
+            self._runtime.space.account,
             self._compact,
             self._is_store_usable,
             self._is_down,
+            partial(measure_sparse_bytes, self._runtime.core),
         )
         self._spawn(space.run, "space")
-        measure = partial(measure_sparse_bytes, self._runtime.core)
-        self._spawn(partial(space.watch_sparse_pages, measure), "sparse pages")
+        self._spawn(space.watch_sparse_pages, "sparse pages")
         self._spawn(space.trim_journal, "service history")
         self._spawn(self._index_deleted_keys, "index of deleted keys")
         if config.auto_defrag:

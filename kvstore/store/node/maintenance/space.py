@@ -19,7 +19,7 @@ from typing import Final
 
 from kvstore.errors import EtcdError, detach
 from kvstore.pb.rpc_pb2 import NOSPACE, AlarmRequest
-from kvstore.store.node.data.disk_space import DiskSpace
+from kvstore.store.node.data.disk_account import DiskAccount
 from kvstore.store.node.interfaces import WritingMember
 from kvstore.store.node.limits import (
     HISTORY_SLICE_CHANGES,
@@ -86,15 +86,17 @@ class SpaceManager:
         node: WritingMember,
         quota: QuotaTracker,
         features: FeatureNegotiator,
-        disk: DiskSpace,
+        disk: DiskAccount,
         compact: Callable[[int], Awaitable[None]],
         is_usable: Callable[[], bool],
         is_down: Callable[[int], bool],
+        measure_gaps: Callable[[], Awaitable[None]],
     ) -> None:
         """`is_usable` returns whether the store is open and follows the leader, and `is_down`
         whether another member is disconnected or has a disk problem."""
         self._node, self._quota, self._features = node, quota, features
         self._compact, self._is_usable, self._is_down = compact, is_usable, is_down
+        self._measure_gaps = measure_gaps
         self._disk, self._headroom = disk, DiskHeadroom()
         config = node.config
         self._quota_bytes = config.quota_bytes if config.quota_bytes > 0 else DEFAULT_QUOTA_BYTES
@@ -108,6 +110,8 @@ class SpaceManager:
         self._before_compaction: tuple[int, int, int] | None = None
         """The compact revision, the used bytes and the history's size at the last check."""
         self._are_gaps_estimated = False
+        self._confirmed_bytes: int | None = None
+        """The used bytes directly after the last check has had the gaps measured, if it has."""
         self._unmarked_alarms: set[int] = set()
         """The members whose quota raised NOSPACE before alarms could be marked as automatic."""
         self._demand_at = self._warn_at = 0.0
@@ -133,7 +137,7 @@ class SpaceManager:
                 async with asyncio.timeout(self._interval_s):
                     await self._quota.space_needed.wait()
 
-    async def watch_sparse_pages(self, measure: Callable[[], Awaitable[None]]) -> None:
+    async def watch_sparse_pages(self) -> None:
         """Measures a nearly full store whenever a sixteenth of its versions has changed.
 
         Fewer writes can split many pages, so growth and a new alarm cause a measurement too.
@@ -160,7 +164,7 @@ class SpaceManager:
                 puts, versions = machine.puts, machine.versions
                 measured_bytes, alarms = in_use_bytes, machine.alarms
                 self._are_gaps_estimated = False
-                await measure()
+                await self._measure_gaps()
 
     async def trim_journal(self) -> None:
         """Keeps the journal within its limit while this member is the leader."""
@@ -211,6 +215,7 @@ class SpaceManager:
             self._quota.history_bytes, self._quota.live_bytes = 0, used
             self._quota.space_needed.clear()
             self._full_at_bytes, self._is_making_room = None, False
+            self._confirmed_bytes = None
             self._quota.measured(0)
             await self._clear_alarms(used)
             return
@@ -229,10 +234,10 @@ class SpaceManager:
         self._quota.history_bytes = history + spare_journal
         if policy.measured_revision >= revision:
             self._quota.live_bytes = max(kept - history, 0)
-            is_known = machine.sparse_bytes is not None or not is_over
             if kept - history > self._quota_bytes // 2:
                 self._warn(kept - 2 * history)
-            self._quota.measured(kept - _HISTORY_MARGIN * history if is_known else 0)
+            if not await self._report_live_data(used, spare_journal + _HISTORY_MARGIN * history):
+                return
         await self._clear_alarms(kept - history)
         is_needed = self._is_space_needed(used)
         if not self._only_when_full:
@@ -241,6 +246,26 @@ class SpaceManager:
             await self._make_room(used, history, spare_journal)
         if node.machine.compact_revision == compacted:
             await self._relieve_disk(self._headroom.take_step(used, is_needed), history)
+
+    async def _report_live_data(self, used_bytes: int, freeable_bytes: int) -> bool:
+        """Reports a lower bound on the live data, which may raise the alarm.
+
+        Updates split pages, and the new gaps count as data until they are measured. So before an
+        alarm, this measures them and returns False, and the next check decides.
+        """
+        machine = self._node.machine
+        confirmed_bytes, self._confirmed_bytes = self._confirmed_bytes, None
+        if confirmed_bytes is not None:
+            used_bytes = min(used_bytes, confirmed_bytes)
+        elif used_bytes - freeable_bytes >= self._quota_bytes and (
+            machine.sparse_bytes is None or not machine.alarms
+        ):
+            await self._measure_gaps()
+            if self._is_usable() and self._node.machine is machine:
+                self._confirmed_bytes = machine.used_bytes
+            return False
+        self._quota.measured(used_bytes - freeable_bytes)
+        return True
 
     def _estimate_new_gaps(self) -> None:
         """Counts what a compaction has freed within pages, until the gaps are measured again.

@@ -46,12 +46,15 @@ _WRITE_OVERHEAD_BYTES: Final = 2048
 _UNTHROTTLED_BYTES: Final = 256 * 1024
 """The cost of the pending writes up to which the window is not consulted."""
 _ALARM: Final = bytes((CommandKind.ALARM,))
+_MAKING_ROOM: Final = frozenset(
+    bytes((kind,)) for kind in (CommandKind.COMPACT, CommandKind.TRIM_JOURNAL, CommandKind.FEATURES)
+)
 _AS_USER: Final = bytes((CommandKind.AS_USER,))
 
 
-def _is_alarm(data: bytes) -> bool:
-    """Returns whether an entry is an ALARM command. AS_USER has the kind after its header."""
-    return (data[9:10] if data[:1] == _AS_USER else data[:1]) == _ALARM
+def _kind(data: bytes) -> bytes:
+    """Returns the kind of an entry's command. AS_USER has it after its header."""
+    return data[9:10] if data[:1] == _AS_USER else data[:1]
 
 
 class RequestIds:
@@ -122,6 +125,9 @@ class Proposals:
         """The size of the proposed writes that are retained in case a leader change loses them."""
         self.window_bytes: Callable[[], int] = lambda: UNLIMITED_WINDOW_BYTES
         """Returns the limit on the cost of the proposed, unapplied writes (see `quota_tracker`)."""
+        self.is_overdrawn: Callable[[float], bool] | None = None
+        """Returns whether a write that arrived at this time must wait for room. None while the
+        store is within its quota."""
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -148,14 +154,28 @@ class Proposals:
 
     @property
     def throttled(self) -> bool:
-        """Whether the queue must wait until earlier writes are applied. An alarm never waits."""
+        """Whether the queue must wait until earlier writes are applied, or there is room."""
         return (
-            0 < len(self._queue) < len(self._pending)
+            bool(self._queue)
+            and (len(self._queue) < len(self._pending) or self._must_wait_for_room())
             and self._window_left_bytes() <= 0
-            and not _is_alarm(self._queue[0][1])
+            and not self._is_urgent(self._queue[0][1])
         )
 
+    def _must_wait_for_room(self) -> bool:
+        if self.is_overdrawn is None or not self._queue:
+            return False
+        first = self._pending.get(self._queue[0][0])
+        return first is not None and self.is_overdrawn(first.started)
+
+    def _is_urgent(self, data: bytes) -> bool:
+        """Returns whether an entry stops the queued writes, or makes the room that they need."""
+        kind = _kind(data)
+        return kind == _ALARM or (self.is_overdrawn is not None and kind in _MAKING_ROOM)
+
     def _window_left_bytes(self) -> int:
+        if self._must_wait_for_room():
+            return 0
         if self._pending_cost_bytes <= _UNTHROTTLED_BYTES:
             return UNLIMITED_WINDOW_BYTES
         return self.window_bytes() - self._proposed_cost_bytes
@@ -181,8 +201,8 @@ class Proposals:
         return pending
 
     def enqueue(self, request_id: int, data: bytes) -> None:
-        """Queues an entry to be proposed. An alarm goes first, to stop the queued writes too."""
-        self._queue.insert(0 if _is_alarm(data) else len(self._queue), (request_id, data))
+        """Queues an entry to be proposed. An urgent one goes first."""
+        self._queue.insert(0 if self._is_urgent(data) else len(self._queue), (request_id, data))
         self._queued_bytes += len(data)
 
     def take_chunk(self) -> list[tuple[int, bytes]]:

@@ -6,6 +6,9 @@ each member limits the data that it has in flight to a share of the remaining sp
 wait in the proposal queue. The NOSPACE alarm overtakes them, and rejects them when they are
 applied.
 
+With compaction by size, a store above its quota may only have to discard history, which takes a
+moment to find out. Writes go on meanwhile, but wait once they have added a sixteenth of the quota.
+
 A write can take more space than its size suggests, and older members do not limit their writes. The
 reserve therefore starts at the size that the store had when the alarm took effect.
 """
@@ -24,6 +27,9 @@ from kvstore.store.node.writes.proposals import UNLIMITED_WINDOW_BYTES
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, reserve_bytes
 
 _MEASUREMENT_S: Final = 1.0
+_OVERDRAFT_DIVISOR: Final = 16
+_OVERDRAFT_WAIT_S: Final = 1.0
+"""How long a write waits for room or the alarm. The history must cause no timeout."""
 _MIN_SPACE_DIVISOR: Final = 8
 """The remaining space counts as at least this fraction of the reserve. A compacted store reuses its
 pages, and can stay just below its quota for long."""
@@ -49,6 +55,8 @@ class QuotaTracker:
         self._live = (0, 0, 0.0)
         """With compaction by size: a lower bound on what it cannot free, and the compact revision
         and the time until which that holds (see `space`)."""
+        self._overdraft_bytes = 0
+        """The used bytes at which writes wait, while the store is above its quota."""
         self.history_bytes = 0
         """With compaction by size: how much history it is known to be able to free."""
         self.live_bytes = 0
@@ -71,10 +79,23 @@ class QuotaTracker:
             self.space_needed.set()
         if not (is_over and machine.config.quota_counts_use):
             return is_over
+        if self._core.proposals.is_overdrawn is None:
+            self._core.proposals.is_overdrawn = self._is_overdrawn
+            quota_bytes = machine.config.quota_bytes or DEFAULT_QUOTA_BYTES
+            used_bytes = max(machine.used_bytes, quota_bytes)
+            self._overdraft_bytes = used_bytes + quota_bytes // _OVERDRAFT_DIVISOR
         live_bytes, compacted, until = self._live
         if compacted != machine.compact_revision or self._core.clock() > until:
             live_bytes = 0
         return live_bytes + cost_bytes >= (machine.config.quota_bytes or DEFAULT_QUOTA_BYTES)
+
+    def _is_overdrawn(self, arrived_at: float) -> bool:
+        core = self._core
+        return (
+            core.clock() < arrived_at + _OVERDRAFT_WAIT_S
+            and not (core.jobs.paused or self._has_alarm)
+            and core.machine.used_bytes > self._overdraft_bytes
+        )
 
     def has_room_for(self, cost_bytes: int) -> bool:
         """Returns whether this much new data fits, if necessary in place of the history."""
@@ -113,6 +134,7 @@ class QuotaTracker:
         left_bytes = self._core.machine.quota_left_bytes
         if left_bytes is None or left_bytes > 0:
             self._filling, self._overshoot_bytes = True, 0
+            self._core.proposals.is_overdrawn = None
         elif self._filling:
             self._filling, self._overshoot_bytes = not self._has_alarm, -left_bytes
 

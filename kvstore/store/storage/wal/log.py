@@ -297,9 +297,11 @@ class Wal:
         half = len(entries) // 2
         return [*self._split(entries[:half]), *self._split(entries[half:])]
 
-    def starts_segment(self, batch: WalBatch) -> bool:
-        """Returns whether the next batch needs a new segment. Usable from any thread."""
-        return not self._writer.has_space(len(batch.records))
+    def new_segment_bytes(self, batch: WalBatch) -> int:
+        """Returns the size of the segment that the next batch starts, or 0 if it starts none."""
+        if self._writer.has_space(len(batch.records)):
+            return 0
+        return max(self._segment_bytes, HEADER_BYTES + padded(HEAD.size + len(batch.records)))
 
     def write(self, batch: WalBatch, sync: bool) -> None:
         """Appends a batch. With `sync`, it and all earlier batches are durable on return.
@@ -312,8 +314,8 @@ class Wal:
         self._unusable_reason = _INTERRUPTED
         try:
             if batch.records:
-                if not self._writer.has_space(len(batch.records)):
-                    self._begin_segment(HEADER_BYTES + padded(HEAD.size + len(batch.records)))
+                if segment_bytes := self.new_segment_bytes(batch):
+                    self._begin_segment(segment_bytes)
                 self._writer.append(batch.records, batch.crc)
                 for first, last, at, chain in batch.positions:
                     self._index.add(self._writer.mark(first, at, len(batch.records), chain), last)

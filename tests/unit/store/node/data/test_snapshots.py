@@ -14,6 +14,7 @@ import pytest
 from kvstore.base import faults
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.store.node.data.directory import MemberFiles
+from kvstore.store.node.data.disk_account import DiskAccount
 from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.snapshot_installing import SnapshotInstaller
 from kvstore.store.node.data.snapshots import Snapshots
@@ -144,7 +145,7 @@ async def test_followers_cancel_only_a_periodic_snapshot_that_is_too_old(
 
     monkeypatch.setattr(Snapshots, "due", lambda _self: bool(due and due.pop()))
     monkeypatch.setattr(DiskSpace, "_free_in_background", AsyncMock())
-    monkeypatch.setattr(DiskSpace, "has_space_for_copies", lambda *_: case != "short disk")
+    monkeypatch.setattr(DiskAccount, "has_space_for_copies", lambda *_: case != "short disk")
     async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
         snapshots = runtime_of(node := nodes.by_name["a"]).snapshots
         await put(node, b"k")

@@ -1,0 +1,80 @@
+"""The store stays close to its quota, and its file below twice the quota."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from kvstore.errors import EtcdError
+from kvstore.store.node.node import Node
+from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
+from tests.support.time_limits import until_async
+from tests.unit.store.node.maintenance.test_space import MANUAL, QUOTA, commit, write
+from tests.unit.store.node.nodes import put, running
+
+
+def file_bytes(node: Node) -> int:
+    return (node.config.data_dir / "member/db/store.mdb").stat().st_size
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("percent", [50, 100])
+@pytest.mark.parametrize("value_bytes", [8, 400])
+@on_loop
+async def test_updates_of_a_nearly_full_store(
+    tmp_path: Path, percent: int, value_bytes: int
+) -> None:
+    async with running(tmp_path, "a", **MANUAL, auto_compaction_quota_percent=percent) as nodes:
+        node, keys, rng = nodes.by_name["a"], [], random.Random(0)
+        while node.status.endpoint().db_in_use < QUOTA * 0.9:
+            keys += (b"key/%08d" % number for number in range(len(keys), len(keys) + 100))
+            await commit(node, "request_put", keys[-100:], value=bytes(value_bytes))
+        for _ in range(2 * len(keys) // 50):
+            assert not node.maintenance.over_quota(50 * value_bytes)
+            await commit(node, "request_put", rng.sample(keys, 50), value=bytes(value_bytes))
+            assert file_bytes(node) < 2 * QUOTA and not node.status.alarms()
+            await asyncio.sleep(0.002)
+
+
+@on_loop
+async def test_writes_wait_while_a_reader_makes_the_file_grow(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", **MANUAL, auto_compaction_quota_percent=50) as nodes:
+        runtime = runtime_of(node := nodes.by_name["a"])
+        defragment, resumed = runtime.swaps.defragment, asyncio.Event()
+
+        async def defragment_later(**options: bool) -> None:
+            await resumed.wait()
+            await defragment(**options)
+
+        async def rewrite() -> None:
+            for _ in range(100):
+                await write(node, b"k", QUOTA // 32)
+                await asyncio.sleep(0.02)
+
+        runtime.swaps.defragment = defragment_later
+        with closing(runtime.opened.files.store.read()):
+            writing = asyncio.create_task(rewrite())
+            await until_async(runtime.space.growth.limit_reached.is_set)
+            await asyncio.sleep(2)
+            assert QUOTA * 1.75 < file_bytes(node) < 2 * QUOTA and not writing.done()
+        resumed.set()
+        await writing
+
+
+@pytest.mark.parametrize("percent", [50, 100])
+@on_loop
+async def test_new_data_passes_the_quota_by_little(tmp_path: Path, percent: int) -> None:
+    """The writer needs no simulated time, so it outruns every periodic check."""
+    async with running(tmp_path, "a", **MANUAL, auto_compaction_quota_percent=percent) as nodes:
+        node, size = nodes.by_name["a"], QUOTA // 128
+        for number in range(256):
+            if node.status.alarms() or node.maintenance.over_quota(size):
+                break
+            with suppress(EtcdError):
+                await put(node, b"%d" % number, bytes(size))
+        assert node.status.alarms() and QUOTA <= node.machine.used_bytes < QUOTA * 1.125
