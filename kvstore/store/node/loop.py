@@ -421,11 +421,16 @@ class MemberLoop:
             self._metrics.wal_fsync_seconds.add(ended - began)
             self._metrics.wal_written_bytes.value += len(batch.records)
 
-        self._writing = True
+        def submit() -> None:
+            self._writing = True
+            self.disk.submit(write, report)
+
         self._wrote_entries = len(persist.entries)
         if segment_bytes := wal.new_segment_bytes(batch):
-            self._delegate.reserve_segment(segment_bytes, lambda: self.disk.submit(write, report))
+            # Applies go on meanwhile, because only applied entries can be released.
+            self._delegate.reserve_segment(segment_bytes, submit)
         else:
+            self._writing = True
             self.disk.submit(write, report)
 
     def _written(self, persist: Persist) -> None:

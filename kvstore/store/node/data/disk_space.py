@@ -99,7 +99,7 @@ class DiskSpace:
             self._files.usage(), self._files.store_sizes, runtime.config.wal_segment_bytes
         )
         self.growth = StoreGrowth(runtime)
-        self._is_log_waiting = False
+        self.is_log_waiting = False
         self._freeing = asyncio.Lock()
         self._measured = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -142,11 +142,6 @@ class DiskSpace:
         """Whether a copy is being written, or space is being freed."""
         return bool(self.account.reservations) or self._freeing.locked()
 
-    @property
-    def is_making_log_wait(self) -> bool:
-        """Whether a log write waits for space that is being freed, rather than for its disk."""
-        return self._is_log_waiting and self.is_busy
-
     # ---- reserving -------------------------------------------------------------------------
 
     async def reserve(
@@ -181,14 +176,14 @@ class DiskSpace:
         try:
             await self._measure()
             while not self._does_segment_fit(size_bytes):
-                if not self._is_log_waiting:
+                if not self.is_log_waiting:
                     _LOG.warning("the log waits for disk space in %s", self._files.log_dir)
-                self._is_log_waiting = True
+                self.is_log_waiting = True
                 await asyncio.sleep(SPACE_WAIT_S)
                 await self._measure()
         except StorageError as error:  # The write finds out whether the disk has failed.
             _LOG.error("cannot determine the free disk space: %s", error)
-        self._is_log_waiting, self.account.reserved_segment_bytes = False, size_bytes
+        self.is_log_waiting, self.account.reserved_segment_bytes = False, size_bytes
         self._limit_growth()
         write()
         self._runtime.loop.disk.submit(lambda: None, self._segment_written)

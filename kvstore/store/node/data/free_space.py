@@ -93,7 +93,8 @@ class DiskMonitor:
     def problem(self) -> EtcdError | None:
         """The error that clients currently get because of a disk problem, or None."""
         if DISK_STALLED in self._problems:
-            return errors.DISK_STALLED
+            is_full = self._runtime.space.is_log_waiting
+            return errors.DISK_SPACE_LOW if is_full else errors.DISK_STALLED
         if self.fenced:
             return errors.MEMBER_FENCED
         return errors.DISK_SPACE_LOW if self.low_on_space else None
@@ -194,7 +195,9 @@ class DiskMonitor:
         timed_out = (
             self._query_started_at is not None and core.clock() - self._query_started_at > timeout_s
         )
-        is_log_stalled = core.raft.disk_stalled and not self._runtime.space.is_making_log_wait
+        # A log write may wait for as long as it takes to free the space for it.
+        space = self._runtime.space
+        is_log_stalled = core.raft.disk_stalled and not (space.is_log_waiting and space.is_busy)
         return timed_out or is_log_stalled or core.applier.commit_stalled
 
     # ---- reacting --------------------------------------------------------------------------
