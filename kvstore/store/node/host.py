@@ -18,6 +18,7 @@ from kvstore.store.node.data.snapshot_process import start_snapshot
 from kvstore.store.node.threads import ThreadWorker, Worker
 from kvstore.store.statemachine.tables import TABLES
 from kvstore.store.storage.disk import Disk, OsDisk
+from kvstore.store.storage.hard_links import unshare_files
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.lmdb.repacking import repack
 from kvstore.store.storage.lmdb.store import LmdbStore
@@ -101,7 +102,13 @@ class OsHost:
         return OsDisk(sync=sync)
 
     def lock(self, layout: Layout) -> Lock:
-        return layout.lock()
+        lock = layout.lock()
+        try:
+            unshare_files(layout)
+        except BaseException:
+            lock.release()
+            raise
+        return lock
 
     def cache_id(self, path: Path) -> str:
         return cache_id(path)
