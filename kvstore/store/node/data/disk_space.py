@@ -217,11 +217,7 @@ class DiskSpace:
 
     async def _free_in_background(self) -> None:
         runtime = self._runtime
-        if self._files.is_frozen and runtime.snapshots.latest is not None:
-            async with self._freeing:
-                if runtime.snapshots.latest is not None:
-                    await runtime.copies.run(self._files.thaw_store)
-                    self._limit_growth()
+        await self.thaw()
         if runtime.snapshots.is_held() or runtime.core.jobs.paused:
             return
 
@@ -282,3 +278,11 @@ class DiskSpace:
             applier.flush()
             await runtime.copies.run(lambda: self._files.verify_store(runtime.snapshots.is_held))
             await runtime.copies.run(self._files.freeze_store)
+
+    async def thaw(self) -> None:
+        """Lets applies continue if the store is frozen and there is a snapshot again."""
+        if self._files.is_frozen:
+            async with self._freeing:
+                if self._files.is_frozen and self._runtime.snapshots.latest is not None:
+                    await self._runtime.copies.run(self._files.thaw_store)
+                    self._limit_growth()

@@ -203,6 +203,7 @@ class Snapshots:
             )
         self.latest = snapshot
         _LOG.info("saved snapshot at index %d, term %d", snapshot.index, snapshot.term)
+        await runtime.space.thaw()
         return snapshot
 
     # ---- releasing -------------------------------------------------------------------------
@@ -242,6 +243,7 @@ class Snapshots:
         for file in self.retained:
             if file.index <= applied:
                 await runtime.copies.run(partial(self._files.discard, file.path))
+        await runtime.copies.run(partial(self._files.disk.sync_dir, self._files.snapshot_dir))
         self.retained = self._files.snapshots()
         await self._release_through(runtime.opened.wal.segment_end(applied))
 
