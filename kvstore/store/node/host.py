@@ -18,6 +18,7 @@ from kvstore.store.node.data.snapshot_process import start_snapshot
 from kvstore.store.node.threads import ThreadWorker, Worker
 from kvstore.store.statemachine.tables import TABLES
 from kvstore.store.storage.disk import Disk, OsDisk
+from kvstore.store.storage.hard_links import unshare_files
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.lmdb.repacking import repack
 from kvstore.store.storage.lmdb.store import LmdbStore
@@ -65,8 +66,8 @@ class Host(Protocol):
         A long check also calls `meanwhile`, and ignores its StorageError.
         """
 
-    def repack(self, path: Path, stop: Callable[[], bool]) -> None:
-        """Fills the pages of a closed, verified store. Raises StorageError."""
+    def repack(self, path: Path, target: Path, stop: Callable[[], bool]) -> None:
+        """Copies a verified store into full pages. Raises StorageError."""
 
     def start_snapshot(
         self, path: Path, cluster_id: int, verified: Sequence[str], on_end: Callable[[], None]
@@ -102,7 +103,13 @@ class OsHost:
         return OsDisk(sync=sync)
 
     def lock(self, layout: Layout) -> Lock:
-        return layout.lock()
+        lock = layout.lock()
+        try:
+            unshare_files(layout)
+        except BaseException:
+            lock.release()
+            raise
+        return lock
 
     def cache_id(self, path: Path) -> str:
         return cache_id(path)
@@ -116,8 +123,8 @@ class OsHost:
     def verify_for_start(self, path: Path, meanwhile: Callable[[], None]) -> bool:
         return verify_for_start(path, TABLES, meanwhile)
 
-    def repack(self, path: Path, stop: Callable[[], bool]) -> None:
-        repack(path, stop)
+    def repack(self, path: Path, target: Path, stop: Callable[[], bool]) -> None:
+        repack(path, target, stop)
 
     def start_snapshot(
         self, path: Path, cluster_id: int, verified: Sequence[str], on_end: Callable[[], None]

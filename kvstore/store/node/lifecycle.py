@@ -20,6 +20,7 @@ from kvstore.base.metrics import Metrics
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.bootstrap import OpenedMember, open_member
+from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.empty_start import GENESIS
 from kvstore.store.node.data.first_member import ConflictMarker
 from kvstore.store.node.data.free_space import DiskMonitor
@@ -35,6 +36,7 @@ from kvstore.store.node.interfaces import Overlay
 from kvstore.store.node.limits import (
     STOP_TRANSFER_S,
     SWEEP_IDLE_S,
+    SWEEP_QUOTA_BYTES,
     SWEEP_SCAN_FACTOR,
     SWEEP_SLICE_REVISIONS,
     SWEEP_SLICES,
@@ -174,6 +176,7 @@ class MemberRuntime:
         self.peer_rpc = PeerRpcClient(
             self.peers, own, lambda: self.core.leader_id, self.timing.request_s
         )
+        self.space = DiskSpace(self)
         self.snapshots = Snapshots(self)
         self.streams = StoreStreams(self, partial(host.worker, "kvstore-stream"))
         self.backups = Backups(self)
@@ -253,7 +256,7 @@ class MemberRuntime:
             on_unreachable=lambda peer_id: self.core.raft.report_unreachable(peer_id),
             on_snapshot=lambda message, path: self.installer.received(message, path),
             prepare_snapshot=lambda meta, path: self.installer.prepare(meta, path),
-            on_snapshot_offered=lambda size, is_done: self.installer.offered(size, is_done),
+            on_snapshot_offered=lambda size, transfer: self.installer.offered(size, transfer),
             rpc_handlers=self._rpc_handlers,
             cluster=self._cluster,
             removed=lambda member_id: member_id in self.core.machine.removed_members,
@@ -295,6 +298,7 @@ class MemberRuntime:
         if self.config.initial_election_tick_advance:
             self._advance_election()
         self.snapshots.start()
+        self.space.start()
 
     def _advance_election(self) -> None:
         """Starts the first election without waiting for a timeout.
@@ -337,6 +341,7 @@ class MemberRuntime:
         if clean:
             await self._drain()
         await self.swaps.close()
+        await self.space.stop()
         await self.loop.stop()
         await self.log_reads.close()
         self.opened.files.freeze_sizes()
@@ -484,6 +489,10 @@ class MemberRuntime:
         task.add_done_callback(report)
         self._install = task
 
+    def reserve_segment(self, size_bytes: int, write: Callable[[], None]) -> None:
+        """Calls `write` once there is disk space for another WAL segment."""
+        self.space.reserve_segment(size_bytes, write)
+
     def background(self) -> bool:
         """Runs one slice of the compaction sweep, followed by the same delay as in etcd.
 
@@ -491,8 +500,13 @@ class MemberRuntime:
         sweep's data from the CPU caches. There is no delay while the store is nearly full.
         """
         core, machine = self.core, self.core.machine
+        if core.applier.is_held and not machine.swept:
+            return False
+        revisions = SWEEP_SLICE_REVISIONS
+        if self.config.quota_bytes > 0:
+            revisions = min(revisions, self.config.quota_bytes // SWEEP_QUOTA_BYTES + 1)
         if machine.is_sweep_behind(2):
-            machine.sweep(SWEEP_SLICE_REVISIONS)
+            machine.sweep(revisions)
             return True
         if machine.swept or self._sweep_delayed:
             self._notify_swept()
@@ -501,14 +515,14 @@ class MemberRuntime:
         if activity != self._activity:
             self._activity, self._active_at = activity, now
         if not self._sweep_slices or self._active_at < now:
-            machine.sweep(1 if faults.maybe("sweep.one_revision") else SWEEP_SLICE_REVISIONS)
+            machine.sweep(1 if faults.maybe("sweep.one_revision") else revisions)
             self._notify_swept()
             self._sweep_slices += 1
             idle = now - self._active_at >= SWEEP_IDLE_S
             if idle and self._sweep_slices < SWEEP_SLICES and not machine.swept:
                 return True
         config = self.config
-        scanned = self._sweep_slices * SWEEP_SLICE_REVISIONS * SWEEP_SCAN_FACTOR
+        scanned = self._sweep_slices * revisions * SWEEP_SCAN_FACTOR
         delay_s = config.compaction_sleep_ms / 1000 * scanned / config.compaction_batch_limit
         self._sweep_slices = 0
         self._sweep_delayed = True
@@ -539,6 +553,7 @@ class MemberRuntime:
         self.on_tick()
         self.durable_members()
         self.scrubber.tick()
+        self.space.growth.tick()
         if self._campaigns_first:
             self._advance_election()
 
@@ -594,10 +609,6 @@ class MemberRuntime:
     def scratch_dir(self) -> Path:
         """Returns the directory for large temporary files, on the data disk."""
         return self.opened.files.scratch_dir()
-
-    def free_disk_bytes(self) -> int:
-        """Returns the free space on the member's fullest disk. Blocks on I/O."""
-        return self.opened.files.free_bytes()
 
 
 class _History:

@@ -73,6 +73,9 @@ class LoopDelegate(Protocol):
     def begin_install(self, persist: Persist) -> None:
         """Installs `persist.snapshot`, in the background, then calls `MemberLoop.installed`."""
 
+    def reserve_segment(self, size_bytes: int, write: Callable[[], None]) -> None:
+        """Calls `write` once there is disk space for another WAL segment."""
+
     def background(self) -> bool:
         """Runs one slice of background work (the compaction sweep). Returns whether more is due."""
 
@@ -418,9 +421,17 @@ class MemberLoop:
             self._metrics.wal_fsync_seconds.add(ended - began)
             self._metrics.wal_written_bytes.value += len(batch.records)
 
-        self._writing = True
+        def submit() -> None:
+            self._writing = True
+            self.disk.submit(write, report)
+
         self._wrote_entries = len(persist.entries)
-        self.disk.submit(write, report)
+        if segment_bytes := wal.new_segment_bytes(batch):
+            # Applies go on meanwhile, because only applied entries can be released.
+            self._delegate.reserve_segment(segment_bytes, submit)
+        else:
+            self._writing = True
+            self.disk.submit(write, report)
 
     def _written(self, persist: Persist) -> None:
         """Completes a WAL write. Bypasses `wake`, so that its responses do not wait for other

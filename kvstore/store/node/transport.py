@@ -7,6 +7,7 @@ data.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
@@ -100,6 +101,14 @@ async def accept_version(_peer_id: int) -> str:
     return ""
 
 
+type OfferHandler = Callable[[int, asyncio.Future[None]], Awaitable[bool]]
+
+
+async def accept_offer(_size_bytes: int, _transfer: asyncio.Future[None]) -> bool:
+    """An `OfferHandler` for a disk that is large enough."""
+    return True
+
+
 async def no_preparation(_meta: SnapshotMeta, _path: Path) -> None:
     """Does nothing, for a member that needs no snapshot preparation."""
 
@@ -133,9 +142,9 @@ class LocalMember:
     """Called when a peer reports that this member was removed."""
     prepare_snapshot: Callable[[SnapshotMeta, Path], Awaitable[None]] = no_preparation
     """Called before `on_snapshot`. Raises StorageError if the snapshot cannot be accepted now."""
-    on_snapshot_offered: Callable[[int, Callable[[], bool]], object] = lambda _size, _is_done: None
-    """Called before the free space is checked, with a snapshot's size in bytes and a function that
-    returns whether its transfer has ended."""
+    on_snapshot_offered: OfferHandler = accept_offer
+    """Reserves the disk space for a snapshot of this size until its transfer has ended. Returns
+    whether there is also space to extract the store meanwhile. Raises StorageError."""
     admits: Callable[[int, Sequence[str]], bool] = lambda _member_id, _urls: True
     """Returns whether an unknown peer may connect, given its ID and peer URLs."""
     version_rejection: Callable[[int], Awaitable[str]] = accept_version

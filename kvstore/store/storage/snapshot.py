@@ -30,7 +30,6 @@ from kvstore.store.storage.disk import Disk, File, make_directory
 from kvstore.store.storage.errors import CopyCanceledError, SnapshotCorruptError, StorageError
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.limits import (
-    SEGMENT_BYTES,
     SNAPSHOT_CHUNK_BYTES,
     SNAPSHOT_CHUNK_BYTES_MAX,
     SNAPSHOT_SYNC_BYTES,
@@ -242,22 +241,6 @@ class SnapshotWriter(TempSnapshot):
         self.sync()
         self._publish(verify(self._disk, self._temp_path, stop), check)
         return self._path
-
-
-def check_free_space(disk: Disk, directory: Path, size_bytes: int) -> None:
-    """Raises StorageError if there is not enough free space to receive and install a snapshot.
-
-    That takes twice its size: once for the file and once for the store extracted from it. The
-    installation also starts a WAL segment before it frees anything, and cannot be undone by then.
-    """
-    needed = 2 * size_bytes + SEGMENT_BYTES
-    free = disk.free_bytes(directory)
-    if free < needed:
-        raise StorageError(
-            f"not enough disk space in {directory}: the snapshot needs {needed >> 20} "
-            f"MiB, but {free >> 20} MiB are free. This member cannot catch up until you free some "
-            "space."
-        )
 
 
 def raw_chunks(disk: Disk, path: Path, size_bytes: int) -> Iterator[bytes]:

@@ -33,8 +33,10 @@ class SnapshotReceiver(TempSnapshot):
     Call `write` and `sync` from one thread, and `extract` and `finish` from one thread.
     """
 
-    def __init__(self, disk: Disk, directory: Path, store: Path, *, index: int, term: int) -> None:
-        """`store` is the path to which the image is written. That file is not synced."""
+    def __init__(
+        self, disk: Disk, directory: Path, store: Path | None, *, index: int, term: int
+    ) -> None:
+        """`store` is the path to which the image is written, if any. That file is not synced."""
         super().__init__(disk, directory, snapshot_name(index, term))
         self._store_path = store
         self._store: File | None = None
@@ -53,7 +55,7 @@ class SnapshotReceiver(TempSnapshot):
         if self._store is not None:
             self._store.close()
             if not self._published:
-                self._disk.unlink(self._store_path)
+                self._disk.unlink(self._store.path)
         super().__exit__(*failure)
 
     def write(self, raw: bytes) -> bool:
@@ -78,7 +80,8 @@ class SnapshotReceiver(TempSnapshot):
         while self._extract_frame():
             pass
         assert self._header is not None, "a file without a header has been rejected"
-        disk_point("rebuild.after", self._store_path)
+        if self._store is not None:
+            disk_point("rebuild.after", self._store.path)
         self._publish(self._header)
         return self._path, self._header
 
@@ -88,13 +91,14 @@ class SnapshotReceiver(TempSnapshot):
         if payload is None:
             return False
         self._read_bytes += FRAME_HEADER_BYTES + len(payload)
-        if self._store is None:
+        if self._header is None:
             self._header = parse_header(self._temp_path, payload)
-            disk_point("rebuild.before", self._store_path)
-            self._disk.unlink(self._store_path)
-            self._store = self._disk.create(self._store_path)
-        else:
+            if self._store_path is not None:
+                disk_point("rebuild.before", self._store_path)
+                self._disk.unlink(self._store_path)
+                self._store = self._disk.create(self._store_path)
+        elif self._store is not None:
             self._store.write_at(self._store_bytes, payload)
             self._store_bytes += len(payload)
-            disk_point("rebuild.piece", self._store_path)
+            disk_point("rebuild.piece", self._store.path)
         return True
