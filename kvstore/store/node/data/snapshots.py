@@ -5,7 +5,7 @@ MiB, half the database) and by at least --snapshot-count entries, which keeps th
 small relative to writing. Large entries need not reach that count: 1 GiB is enough. While
 disk space is short, `disk_space` has snapshots taken earlier, and fewer of them retained.
 
-A *follower* that has fallen behind the WAL receives the newest snapshot and then the entries after
+A *follower* that is sent a file (see `snapshot_sending`) gets the newest one and the entries after
 it. If there are many such entries, a new snapshot is taken for it without I/O throttling, because
 replaying a log is several times slower than copying its result. That cancels a periodic snapshot in
 progress if it is already too old. In both cases the WAL continues from the snapshot, so the

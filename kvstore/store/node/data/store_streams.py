@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import NamedTuple, Protocol
 
-from kvstore.base.tasks import TaskSet, cancel_and_wait, shielded
+from kvstore.base.tasks import TaskSet, running, shielded
 from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.limits import MAX_STREAM_GROWTH_BYTES, STREAM_GROWTH_CHECK_S
@@ -57,11 +57,8 @@ class StoreStreams:
         opening = self._opening.spawn(self._open(worker, start))
         try:
             stream = await shielded(opening)
-            watching = asyncio.create_task(self._watch(stream))
-            try:
+            with running(self._watch(stream)):
                 yield OpenStream(stream, worker)
-            finally:
-                await cancel_and_wait(watching)
         finally:
             await shielded(self._close(opening, worker))
 
