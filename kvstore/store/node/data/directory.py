@@ -526,7 +526,7 @@ class MemberFiles:
         if not self._is_next_store_synced:
             # Its snapshot is durable, so it need not be. ext4 would write it back during a rename
             # that replaces a file.
-            self._mark().set_in_use()
+            self.thaw_store()
             self.disk.unlink(self._layout.store)
         self.disk.rename(self._next_store, self._layout.store)
         disk_point("swap.after_rename", self._layout.store)
