@@ -28,7 +28,7 @@ COMPILED = {
     "kvstore/base": "bounded_cache memory protobuf_wire timestamps",
     "kvstore/store/storage": "fault_points",
     "kvstore/store/storage/lmdb": "txn checksummed commit_guard commit_pages page_checksums "
-    "page_format leaf_nodes",
+    "page_format branch_cache leaf_nodes",
     "kvstore/store/storage/wal": "log format index writer",
     "kvstore/store/statemachine": "apply batch command cost estimates write_txn prediction handlers "
     "change_journal leases machine mvcc results tables txn wire",

@@ -93,13 +93,12 @@ class CommitGuard:
 
     def close(self) -> None:
         """Closes the files. LMDB may then unmap the store. Idempotent."""
-        self._checksums.memory = b""
+        self._checksums.memory = memoryview(b"")
         self._files.close()
 
     def _meta(self, transaction: int) -> bytes:
         start = transaction % 2 * self._page_bytes
-        meta: bytes = self._checksums.memory[start : start + self._meta_bytes]
-        return meta
+        return self._checksums.memory[start : start + self._meta_bytes].tobytes()
 
     def _is_last(self, transaction: int, last: CommitPages) -> bool:
         return transaction == last.transaction and self._meta(transaction) == last.meta

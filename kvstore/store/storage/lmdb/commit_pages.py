@@ -18,16 +18,18 @@ import struct
 from collections.abc import Container
 from typing import Final
 
+from kvstore.store.storage.lmdb.branch_cache import BranchCache
 from kvstore.store.storage.lmdb.engine import table_name
 from kvstore.store.storage.lmdb.page_checksums import PageChecksums
 from kvstore.store.storage.lmdb.page_format import PageFormat, Tree
+
+LastLeaf = tuple[int, bytes | None]
+"""The last leaf of a range, and the lowest key that belongs on a later leaf, if there is one."""
 
 _EMPTY: Final[Tree] = (0, 0)
 _LEAVES: Final = 1
 _OVERFLOW: Final = 0
 """The lowest levels of a tree. Levels count upward, because a tree grows at its root."""
-_CACHED_BRANCHES_MAX: Final = 1024
-"""The number of branch pages whose children stay decoded until a commit replaces them."""
 
 
 class CommitPages:
@@ -47,55 +49,43 @@ class CommitPages:
         self._main_pages: list[int] = []
         """The pages of the main database, which has the record of each table."""
         self._tables: dict[str, Tree] = {}
-        self._last_path: tuple[str, bytes, bytes | None, list[int]] = "", b"", None, []
-        """The database, bounds and pages of the last leaf, which the next read often needs too."""
-        self._branches: dict[int, list[int]] = {} if before is None else before._branches
+        self._branches: BranchCache = BranchCache(checksums) if before is None else before._branches
         try:
             self._add_pages(before)
         except (IndexError, UnicodeDecodeError, struct.error) as error:
             checksums.fail("its page structure", f"a page cannot be decoded ({error})")
 
-    def verify_range(self, database: str, low: bytes, high: bytes | None) -> bytes | None:
-        """Verifies the pages on which the keys from `low` up to and including `high` belong.
-
-        Returns the lowest key that belongs on a later leaf, or None if there is none.
-        """
-        self.verify_table_records()
-        end = self.verify_leaf(database, low)[1]
+    def verify_range(self, database: str, low: bytes, high: bytes | None) -> LastLeaf:
+        """Verifies the pages on which the keys from `low` up to and including `high` belong."""
+        tree, path = self._tables[database], self._main_pages.copy()
+        end = self._branches.find_leaf(tree, low, self.transaction, path)[1]
         while end is not None and (high is None or end <= high):
-            end = self.verify_leaf(database, end)[1]
-        return end
+            later: list[int] = []
+            end = self._branches.find_leaf(tree, end, self.transaction, later)[1]
+            recent = path[-2 * len(later) :]
+            path += [each for each in later[:-1] if each not in recent] + later[-1:]
+        self._checksums.verify(path, self.transaction)
+        return path[-1], end
 
-    def verify_leaf(self, database: str, key: bytes) -> tuple[bytes, bytes | None]:
-        """Verifies the pages from the root to the leaf on which `key` belongs.
+    def verify_rest(self, database: str, leaf: LastLeaf, low: bytes, high: bytes | None) -> None:
+        """Like `verify_range`, for a scan that has read from `leaf` since that was verified."""
+        number, end = leaf
+        if end is None or (high is not None and high < end):
+            self._checksums.verify([number], self.transaction)
+        else:
+            self.verify_range(database, low, high)
 
-        Returns the lowest key that belongs on that leaf, and the lowest that belongs on the next.
-        """
-        checksums, transaction = self._checksums, self.transaction
-        last_database, start, end, path = self._last_path
-        if database == last_database and start <= key and (end is None or key < end):
-            for number in path:
-                checksums.verified(number, transaction)
-            return start, end
-        depth, number = self._tables[database]
-        start, end, path = b"", None, []
-        for level in range(depth, _OVERFLOW, -1):
-            page = checksums.verified(number, transaction)
-            path.append(number)
-            if level > _LEAVES:
-                number, start, end = self._format.search(page, key, start, end)
-        self._last_path = database, start, end, path
-        return start, end
+    def leaf_start(self, database: str, key: bytes) -> bytes:
+        """Returns the lowest key that belongs on the same leaf as `key`."""
+        return self._branches.find_leaf(self._tables[database], key, self.transaction, [])[0]
 
     def verify_table_records(self) -> None:
         """Verifies the pages that have each table's root and number of records."""
-        for number in self._main_pages:
-            self._checksums.verified(number, self.transaction)
+        self._checksums.verify(self._main_pages, self.transaction)
 
     def verify_free_list(self) -> None:
         """Verifies the list from which the next commit takes its pages."""
-        for number in self._free_list_pages:
-            self._checksums.verified(number, self.transaction)
+        self._checksums.verify(list(self._free_list_pages), self.transaction)
 
     def verify_all(self, skipped: Container[str]) -> None:
         """Verifies every page that has a checksum, except those of the `skipped` databases."""
@@ -148,15 +138,13 @@ class CommitPages:
             changed.update(replaced, added)
             old_pages, new_pages = set(), set()
             for number, page in checksums.all_verified(replaced, transaction - 1):
-                if level > lowest:
-                    old_pages.update(self._branches.pop(number, None) or self._below(page, level))
+                if level > _LEAVES:
+                    old_pages.update(self._branches.remove(number, page))
+                elif level > lowest:
+                    old_pages.update(self._format.overflow_pages(page))
             for number, page in checksums.add(added, transaction):
-                if level > lowest:
-                    if len(self._branches) >= _CACHED_BRANCHES_MAX:
-                        self._branches.clear()
-                    children = self._branches[number] = self._below(page, level)
-                    new_pages.update(children)
+                if level > _LEAVES:
+                    new_pages.update(self._branches.add(number, page))
+                elif level > lowest:
+                    new_pages.update(self._format.overflow_pages(page))
         return changed
-
-    def _below(self, page: bytes, level: int) -> list[int]:
-        return self._format.children(page) if level > _LEAVES else self._format.overflow_pages(page)

@@ -15,10 +15,10 @@ _BUFFER_WORDS: Final = 16
 """Enough for a `Py_buffer`, whose first field is the address."""
 
 
-def mapped_memory(env: Any) -> Any:
-    """Returns an object whose slices are the file's bytes. The store must have a table.
+def mapped_memory(env: Any) -> memoryview:
+    """Returns the file's bytes, and unreadable memory after them. The store must have a table.
 
-    The object must not be used after `env` is closed.
+    The result must not be used after `env` is closed.
     """
     with env.begin(buffers=True) as txn:
         address = _address_of(next(txn.cursor().iternext(values=False)))
@@ -27,7 +27,7 @@ def mapped_memory(env: Any) -> Any:
         start, end = (int(each, 16) for each in addresses.split(b"-"))
         if start <= address < end:
             memory_type = ctypes.c_char * env.info()["map_size"]
-            return memory_type.from_address(start - int(offset, 16))
+            return memoryview(memory_type.from_address(start - int(offset, 16))).cast("B")
     raise AssertionError(f"{_MAPS} does not list the address {address:#x}")
 
 

@@ -10,7 +10,7 @@ import os
 from array import array
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 from xxhash import xxh3_64_intdigest
 
@@ -29,8 +29,8 @@ _SKIPPED_PAGES_MAX: Final = 4
 class PageChecksums:
     """The checksum of each page, and the transaction that wrote it."""
 
-    def __init__(self, path: Path, fd: int, memory: Any, page_format: PageFormat) -> None:
-        """Slices of `memory` are the bytes that LMDB reads."""
+    def __init__(self, path: Path, fd: int, memory: memoryview, page_format: PageFormat) -> None:
+        """`memory` has the bytes that LMDB reads."""
         self.format: Final = page_format
         self.memory = memory
         self.failure: tuple[str, str] | None = None
@@ -47,10 +47,20 @@ class PageChecksums:
         self.failure = location, reason
         raise StoreCorruptError(self._path, location, reason)
 
+    def verify(self, numbers: list[int], transaction: int) -> None:
+        """Verifies that pages are as they were after `transaction`."""
+        memory, size = self.memory, self._page_bytes
+        checksums, written_in = self._checksums, self._written_in
+        for number in numbers:
+            start = number * size
+            found = _checksum(memory[start : start + size])
+            if found != checksums[number] or written_in[number] > transaction:
+                self._reject(number, transaction)
+
     def verified(self, number: int, transaction: int) -> bytes:
-        """Returns a page, which must be as it was after `transaction`."""
+        """Returns a page, after verifying it."""
         start = number * self._page_bytes
-        page: bytes = self.memory[start : start + self._page_bytes]
+        page = self.memory[start : start + self._page_bytes].tobytes()
         if _checksum(page) != self._checksums[number] or self._written_in[number] > transaction:
             self._reject(number, transaction)
         return page
@@ -86,7 +96,7 @@ class PageChecksums:
         if len(numbers) > _MAPPED_PAGES_MAX:
             return self._read(numbers)
         memory, size = self.memory, self._page_bytes
-        return ((number, memory[number * size : (number + 1) * size]) for number in numbers)
+        return ((each, memory[each * size : (each + 1) * size].tobytes()) for each in numbers)
 
     def _read(self, numbers: set[int]) -> Iterator[tuple[int, bytes]]:
         size = self._page_bytes

@@ -60,6 +60,12 @@ class PageFormat:
                 low, start = middle, found
         return _unpack_child(page, words[low] + self._base)[0], start, end
 
+    def keys(self, page: bytes) -> list[bytes]:
+        """Returns the keys that separate the children of a branch page."""
+        body, sizes = page[self._base + _NODE_BYTES :], memoryview(page).cast("H")
+        first = (self._base + _NODE_BYTES - 2) >> 1
+        return [body[at : at + sizes[first + (at >> 1)]] for at in self._offsets(page)[1:]]
+
     def children(self, page: bytes) -> list[int]:
         """Returns all pages to which a branch page points."""
         body = page[self._base :]

@@ -27,7 +27,7 @@ from kvstore.store.storage.lmdb.checksummed import (
     append_checksum,
     crc_reset_bytes,
 )
-from kvstore.store.storage.lmdb.commit_pages import CommitPages
+from kvstore.store.storage.lmdb.commit_pages import CommitPages, LastLeaf
 from kvstore.store.storage.lmdb.long_keys import LongKeys, pointer_of
 from kvstore.store.storage.store import tail_name
 
@@ -270,9 +270,10 @@ class LmdbReadTxn:
     def close(self) -> None:
         self.raw.abort()
 
-    def verify_pages(self, database: str, low: bytes, high: bytes | None) -> bytes | None:
+    def verify_pages(self, database: str, low: bytes, high: bytes | None) -> None:
         """See `CommitPages.verify_range`."""
-        return None if self.pages is None else self.pages.verify_range(database, low, high)
+        if self.pages is not None:
+            self.pages.verify_range(database, low, high)
 
     def _check_absent(self, spec: LmdbTable, cursor: Any, key: bytes) -> None:
         _check_miss(spec, spec.seed, cursor, key)
@@ -285,10 +286,11 @@ class LmdbReadTxn:
         begin = pointer_of(start) if len(start) > KEY_BYTES_MAX else start
         if stop is not None and len(stop) > KEY_BYTES_MAX:
             limit = pointer_of(stop) + b"\0"  # The pointer itself is still in range.
+        pages = self.pages
+        leaf: LastLeaf = 0, b""  # Nothing has been verified, so every key is beyond this leaf.
         try:
             cursor = self.raw.cursor(spec.root)
             is_found = _check_around(spec, seed, cursor, begin) is not None
-            next_leaf: bytes | None = begin
             for key, stored in cursor.iternext() if is_found and cursor.set_range(begin) else ():
                 if _extend(seed, key + stored) != RESIDUE:
                     _raise_corrupt(spec, key)
@@ -296,8 +298,8 @@ class LmdbReadTxn:
                     _raise_out_of_order(spec, key)
                 if limit is not None and key >= limit:
                     break
-                if next_leaf is not None and key >= next_leaf:
-                    next_leaf = self.verify_pages(spec.name, begin, key)
+                if (end := leaf[1]) is not None and key >= end and pages is not None:
+                    leaf = pages.verify_range(spec.name, begin, key)
                 begin = key + b"\0"
                 if len(key) <= KEY_BYTES_MAX:
                     yield key, stored[:_PAYLOAD_END]
@@ -306,7 +308,8 @@ class LmdbReadTxn:
                 yield from self._long(spec).ascend(stored[:_PAYLOAD_END], head, start, stop)
         except lmdb.Error as error:
             self._fail(f"scanning table {spec.name}", error)
-        self.verify_pages(spec.name, begin, limit)
+        if pages is not None:
+            pages.verify_rest(spec.name, leaf, begin, limit)
 
     def _scan_reverse(
         self, spec: LmdbTable, start: bytes, stop: bytes | None
@@ -335,7 +338,7 @@ class LmdbReadTxn:
                     break
                 if pages is not None and key < leaf_start:
                     pages.verify_range(spec.name, key, limit)
-                    leaf_start = pages.verify_leaf(spec.name, key)[0]
+                    leaf_start = pages.leaf_start(spec.name, key)
                 limit = key
                 if len(key) <= KEY_BYTES_MAX:
                     yield key, stored[:_PAYLOAD_END]
