@@ -252,6 +252,7 @@ class MemoryStore:
         self._specs = {spec.name: spec for spec in tables}
         self._tables = {spec.name: _Table() for spec in tables}
         self._capacity_bytes = capacity_bytes
+        self.is_verified = False
         self._writing = False
         self._closed = False
 

@@ -151,6 +151,9 @@ class WriteTxn(ReadTxn, Protocol):
 class Store(Protocol):
     """An open store."""
 
+    is_verified: bool
+    """Set by the caller once all records are known to be intact, which makes reads cheaper."""
+
     @property
     def engine(self) -> EngineInfo:
         """The storage engine."""

@@ -352,6 +352,7 @@ class MemberFiles:
                 ) from None
         if self._store is not None:
             self._store.verify_pages()
+            self._store.is_verified = True
 
     def crashes(self) -> int:
         """Returns the number of crashes by a fatal signal since the last `forget_crashes`."""
@@ -381,6 +382,7 @@ class MemberFiles:
             # start.
             StoreMark(self.disk, self._layout.store_mark, "").set_in_use()
             raise
+        self._store.is_verified = self.is_verified
         if is_new:
             # The marker identifies the store file, which did not exist when it was first written.
             self._mark().set_in_use()

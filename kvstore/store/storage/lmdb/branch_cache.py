@@ -1,7 +1,7 @@
-"""Searches an open store's branch pages, and keeps those that are used often decoded.
+"""Verifies the path to a key, and keeps the branch pages that are used often decoded.
 
-Decoding a page takes as long as a dozen searches of its bytes. Under a load of writes, most branch
-pages are replaced after a few searches, so a page is decoded only when it has had that many.
+Decoding a page takes as long as many searches of its bytes. Under a load of writes, most branch
+pages are replaced after a few searches, so a page is decoded only when it has had more.
 """
 
 from __future__ import annotations
@@ -9,23 +9,31 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import Final
 
-from kvstore.store.storage.lmdb.page_checksums import PageChecksums
+from kvstore.store.storage.lmdb.page_checksums import PageChecksums, checksum
 from kvstore.store.storage.lmdb.page_format import Tree
 
+Leaf = tuple[int, bytes, bytes | None]
+"""A leaf's page, the lowest key that belongs on it, and the lowest that belongs on a later one, if
+there is one. The page is 0 in an empty tree."""
+
+_NO_MEMORY: Final = memoryview(b"")
 _PAGES_MAX: Final = 1024
 """Enough for the index of several million keys, in about 10 MiB."""
-_SEARCHES_BEFORE_DECODING: Final = 12
+_SEARCHES_BEFORE_DECODING: Final = 24
 
 
 class _Branch:
     """What is known of one branch page."""
 
-    __slots__ = ("children", "keys", "searches")
+    __slots__ = ("checksum", "children", "keys", "memory", "searches", "written_in")
 
     def __init__(self) -> None:
         self.children: list[int] = []
         self.keys: list[bytes] | None = None
-        """The keys that separate the children. Once they are set, so are the children."""
+        """The keys that separate the children. Once they are set, so is everything else."""
+        self.memory = _NO_MEMORY
+        self.checksum = self.written_in = 0
+        """Copies from `PageChecksums`, which save every read a call for each level."""
         self.searches = 0
 
 
@@ -37,45 +45,46 @@ class BranchCache:
         self._format: Final = checksums.format
         self._branches: Final[dict[int, _Branch]] = {}
 
-    def find_leaf(
-        self, tree: Tree, key: bytes, transaction: int, path: list[int]
-    ) -> tuple[bytes, bytes | None]:
-        """Appends the pages from the root to the leaf on which `key` belongs to `path`.
-
-        Returns the lowest key that belongs on that leaf, and the lowest that belongs on the next.
-        """
+    def verify_path(self, tree: Tree, key: bytes, transaction: int) -> Leaf:
+        """Verifies the pages from the root to the leaf on which `key` belongs, and returns that."""
         depth, number = tree
         start = b""
         end: bytes | None = None
-        while depth:
-            path.append(number)
-            depth -= 1
-            if not depth:
-                break
+        if not depth:
+            return 0, start, end
+        for _ in range(depth - 1):
             branch = self._branches.get(number) or self._new_branch(number)
             keys = branch.keys
             if keys is None:
                 page = self._checksums.verified(number, transaction)
-                self._count_search(branch, page)
+                self._count_search(branch, number, page)
                 number, start, end = self._format.search(page, key, start, end)
                 continue
+            if checksum(branch.memory) != branch.checksum or branch.written_in > transaction:
+                self._checksums.reject(number, transaction)
             index = bisect_right(keys, key)
             number = branch.children[index]
             if index:
                 start = keys[index - 1]
             if index < len(keys):
                 end = keys[index]
-        return start, end
+        self._checksums.verify(number, transaction)
+        return number, start, end
 
-    def add(self, number: int, page: bytes) -> list[int]:
+    def add(self, number: int, transaction: int) -> list[int]:
         """Returns the children of a page that a commit has written."""
-        children = self._new_branch(number).children = self._format.children(page)
+        children = self._new_branch(number).children = self._children(number, transaction)
         return children
 
-    def remove(self, number: int, page: bytes) -> list[int]:
+    def remove(self, number: int, transaction: int) -> list[int]:
         """Returns the children of a page that a commit has replaced."""
         branch = self._branches.pop(number, None)
-        return branch.children if branch and branch.children else self._format.children(page)
+        return (
+            branch.children if branch and branch.children else self._children(number, transaction)
+        )
+
+    def _children(self, number: int, transaction: int) -> list[int]:
+        return self._format.children(self._checksums.verified(number, transaction))
 
     def _new_branch(self, number: int) -> _Branch:
         if len(self._branches) >= _PAGES_MAX:
@@ -83,8 +92,9 @@ class BranchCache:
         branch = self._branches[number] = _Branch()
         return branch
 
-    def _count_search(self, branch: _Branch, page: bytes) -> None:
+    def _count_search(self, branch: _Branch, number: int, page: bytes) -> None:
         branch.searches += 1
         if branch.searches >= _SEARCHES_BEFORE_DECODING:
             branch.children = branch.children or self._format.children(page)
+            branch.memory, branch.checksum, branch.written_in = self._checksums.entry(number)
             branch.keys = self._format.keys(page)

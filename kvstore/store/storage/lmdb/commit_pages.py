@@ -18,13 +18,10 @@ import struct
 from collections.abc import Container
 from typing import Final
 
-from kvstore.store.storage.lmdb.branch_cache import BranchCache
+from kvstore.store.storage.lmdb.branch_cache import BranchCache, Leaf
 from kvstore.store.storage.lmdb.engine import table_name
 from kvstore.store.storage.lmdb.page_checksums import PageChecksums
 from kvstore.store.storage.lmdb.page_format import PageFormat, Tree
-
-LastLeaf = tuple[int, bytes | None]
-"""The last leaf of a range, and the lowest key that belongs on a later leaf, if there is one."""
 
 _EMPTY: Final[Tree] = (0, 0)
 _LEAVES: Final = 1
@@ -55,37 +52,29 @@ class CommitPages:
         except (IndexError, UnicodeDecodeError, struct.error) as error:
             checksums.fail("its page structure", f"a page cannot be decoded ({error})")
 
-    def verify_range(self, database: str, low: bytes, high: bytes | None) -> LastLeaf:
-        """Verifies the pages on which the keys from `low` up to and including `high` belong."""
-        tree, path = self._tables[database], self._main_pages.copy()
-        end = self._branches.find_leaf(tree, low, self.transaction, path)[1]
-        while end is not None and (high is None or end <= high):
-            later: list[int] = []
-            end = self._branches.find_leaf(tree, end, self.transaction, later)[1]
-            recent = path[-2 * len(later) :]
-            path += [each for each in later[:-1] if each not in recent] + later[-1:]
-        self._checksums.verify(path, self.transaction)
-        return path[-1], end
+    def verify_range(self, database: str, low: bytes, high: bytes | None) -> Leaf:
+        """Verifies the pages on which the keys from `low` up to and including `high` belong, from
+        the database's root down. Returns the last leaf."""
+        tree = self._tables[database]
+        while True:
+            leaf = self._branches.verify_path(tree, low, self.transaction)
+            end = leaf[2]
+            if end is None or (high is not None and high < end):
+                return leaf
+            low = end
 
-    def verify_rest(self, database: str, leaf: LastLeaf, low: bytes, high: bytes | None) -> None:
-        """Like `verify_range`, for a scan that has read from `leaf` since that was verified."""
-        number, end = leaf
-        if end is None or (high is not None and high < end):
-            self._checksums.verify([number], self.transaction)
-        else:
-            self.verify_range(database, low, high)
-
-    def leaf_start(self, database: str, key: bytes) -> bytes:
-        """Returns the lowest key that belongs on the same leaf as `key`."""
-        return self._branches.find_leaf(self._tables[database], key, self.transaction, [])[0]
+    def verify_page(self, number: int) -> None:
+        """Verifies one page."""
+        self._checksums.verify(number, self.transaction)
 
     def verify_table_records(self) -> None:
         """Verifies the pages that have each table's root and number of records."""
-        self._checksums.verify(self._main_pages, self.transaction)
+        for number in self._main_pages:
+            self.verify_page(number)
 
     def verify_free_list(self) -> None:
         """Verifies the list from which the next commit takes its pages."""
-        self._checksums.verify(list(self._free_list_pages), self.transaction)
+        self._checksums.verify_all(self._free_list_pages, self.transaction)
 
     def verify_all(self, skipped: Container[str]) -> None:
         """Verifies every page that has a checksum, except those of the `skipped` databases."""
@@ -93,11 +82,11 @@ class CommitPages:
         self.verify_free_list()
         for depth, root in [tree for name, tree in self._tables.items() if name not in skipped]:
             numbers = {root}
-            for level in range(depth, _OVERFLOW, -1):
-                pages, numbers = self._checksums.all_verified(numbers, self.transaction), set()
-                for _, page in pages:
-                    if level > _LEAVES:
-                        numbers.update(self._format.children(page))
+            for _ in range(depth - _LEAVES):
+                pages = [self._checksums.verified(each, self.transaction) for each in numbers]
+                numbers = {child for page in pages for child in self._format.children(page)}
+            if depth:
+                self._checksums.verify_all(numbers, self.transaction)
 
     def _add_pages(self, before: CommitPages | None) -> None:
         old_main = old_free_list = _EMPTY
@@ -136,15 +125,19 @@ class CommitPages:
                 new_pages.add(new_root)
             replaced, added = old_pages - new_pages, new_pages - old_pages
             changed.update(replaced, added)
+            checksums.verify_all(replaced, transaction - 1)
+            checksums.add(added, transaction)
             old_pages, new_pages = set(), set()
-            for number, page in checksums.all_verified(replaced, transaction - 1):
-                if level > _LEAVES:
-                    old_pages.update(self._branches.remove(number, page))
-                elif level > lowest:
-                    old_pages.update(self._format.overflow_pages(page))
-            for number, page in checksums.add(added, transaction):
-                if level > _LEAVES:
-                    new_pages.update(self._branches.add(number, page))
-                elif level > lowest:
-                    new_pages.update(self._format.overflow_pages(page))
+            if level > _LEAVES:
+                for number in replaced:
+                    old_pages.update(self._branches.remove(number, transaction - 1))
+                for number in added:
+                    new_pages.update(self._branches.add(number, transaction))
+            elif level > lowest:
+                old_pages = self._overflow_pages(replaced, transaction - 1)
+                new_pages = self._overflow_pages(added, transaction)
         return changed
+
+    def _overflow_pages(self, leaves: set[int], transaction: int) -> set[int]:
+        pages = (self._checksums.verified(number, transaction) for number in leaves)
+        return {number for page in pages for number in self._format.overflow_pages(page)}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -17,7 +17,7 @@ from xxhash import xxh3_64_intdigest
 from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.lmdb.page_format import PageFormat
 
-_checksum: Final = xxh3_64_intdigest
+checksum: Final = xxh3_64_intdigest
 _MAPPED_PAGES_MAX: Final = 4096
 """More pages are read from the file, which lets other threads run and keeps them out of the
 process's resident size."""
@@ -47,33 +47,35 @@ class PageChecksums:
         self.failure = location, reason
         raise StoreCorruptError(self._path, location, reason)
 
-    def verify(self, numbers: list[int], transaction: int) -> None:
-        """Verifies that pages are as they were after `transaction`."""
-        memory, size = self.memory, self._page_bytes
-        checksums, written_in = self._checksums, self._written_in
-        for number in numbers:
-            start = number * size
-            found = _checksum(memory[start : start + size])
-            if found != checksums[number] or written_in[number] > transaction:
-                self._reject(number, transaction)
+    def verify(self, number: int, transaction: int) -> None:
+        """Verifies that a page is as it was after `transaction`."""
+        start = number * self._page_bytes
+        found = checksum(self.memory[start : start + self._page_bytes])
+        if found != self._checksums[number] or self._written_in[number] > transaction:
+            self.reject(number, transaction)
 
     def verified(self, number: int, transaction: int) -> bytes:
-        """Returns a page, after verifying it."""
-        start = number * self._page_bytes
-        page = self.memory[start : start + self._page_bytes].tobytes()
-        if _checksum(page) != self._checksums[number] or self._written_in[number] > transaction:
-            self._reject(number, transaction)
+        """Returns a copy of a page, after verifying it."""
+        memory, expected, written_in = self.entry(number)
+        page = memory.tobytes()
+        if checksum(page) != expected or written_in > transaction:
+            self.reject(number, transaction)
         return page
 
-    def all_verified(self, numbers: set[int], transaction: int) -> Iterator[tuple[int, bytes]]:
-        """Like `verified`, but yields many pages with their numbers."""
-        for number, page in self._pages(numbers):
-            if _checksum(page) != self._checksums[number] or self._written_in[number] > transaction:
-                self._reject(number, transaction)
-            yield number, page
+    def entry(self, number: int) -> tuple[memoryview, int, int]:
+        """Returns a page's memory, its checksum, and the transaction that wrote it."""
+        start = number * self._page_bytes
+        memory = self.memory[start : start + self._page_bytes]
+        return memory, self._checksums[number], self._written_in[number]
 
-    def add(self, numbers: set[int], transaction: int) -> Iterator[tuple[int, bytes]]:
-        """Computes the checksums of pages that `transaction` has written, and yields them."""
+    def verify_all(self, numbers: set[int], transaction: int) -> None:
+        """Like `verify`, for any number of pages."""
+        for number, found in self._compute(numbers):
+            if found != self._checksums[number] or self._written_in[number] > transaction:
+                self.reject(number, transaction)
+
+    def add(self, numbers: set[int], transaction: int) -> None:
+        """Computes the checksums of pages that `transaction` has written."""
         if numbers and (last := max(numbers)) >= self._file_pages:
             # Reading a mapped page beyond the end of the file would end the process.
             self._file_pages = os.fstat(self._fd).st_size // self._page_bytes
@@ -82,35 +84,34 @@ class PageChecksums:
             more = array("Q", [0]) * (self._file_pages - len(self._checksums))
             self._written_in.extend(more)
             self._checksums.extend(more)
-        for number, page in self._pages(numbers):
-            self._checksums[number] = _checksum(page)
+        for number, found in self._compute(numbers):
+            self._checksums[number] = found
             self._written_in[number] = transaction
-            yield number, page
 
-    def _reject(self, number: int, transaction: int) -> NoReturn:
+    def reject(self, number: int, transaction: int) -> NoReturn:
+        """Fails for a page that is not as it was after `transaction`."""
         if self._written_in[number] > transaction:
             self.fail(f"page {number}", "it was reused while a transaction was reading it")
         self.fail(f"page {number}", "page checksum mismatch")
 
-    def _pages(self, numbers: set[int]) -> Iterable[tuple[int, bytes]]:
-        if len(numbers) > _MAPPED_PAGES_MAX:
-            return self._read(numbers)
-        memory, size = self.memory, self._page_bytes
-        return ((each, memory[each * size : (each + 1) * size].tobytes()) for each in numbers)
-
-    def _read(self, numbers: set[int]) -> Iterator[tuple[int, bytes]]:
+    def _compute(self, numbers: set[int]) -> Iterator[tuple[int, int]]:
+        """Yields each page's number and current checksum."""
         size = self._page_bytes
-        for run in _runs(sorted(numbers)):
-            first, wanted_bytes = run[0], (run[-1] - run[0] + 1) * size
-            try:
-                data = os.pread(self._fd, wanted_bytes, first * size)
-            except OSError as error:
-                self.fail(f"pages {first} to {run[-1]}", f"reading failed: {error.strerror}")
-            if len(data) < wanted_bytes:
-                self.fail(f"page {run[-1]}", "it is beyond the end of the file")
+        is_mapped = len(numbers) <= _MAPPED_PAGES_MAX
+        for run in [list(numbers)] if is_mapped else _runs(sorted(numbers)):
+            first = 0 if is_mapped else run[0]
+            memory = self.memory if is_mapped else self._read(first, run[-1])
             for number in run:
                 start = (number - first) * size
-                yield number, data[start : start + size]
+                yield number, checksum(memory[start : start + size])
+
+    def _read(self, first: int, last: int) -> memoryview:
+        """Returns pages of the file. Any that are missing then fail their verification."""
+        size = self._page_bytes
+        try:
+            return memoryview(os.pread(self._fd, (last - first + 1) * size, first * size))
+        except OSError as error:
+            self.fail(f"pages {first} to {last}", f"reading failed: {error.strerror}")
 
 
 def _runs(numbers: list[int]) -> list[list[int]]:

@@ -99,6 +99,7 @@ class LmdbStore:
         """
         self._path = path
         self._time_commit = time_commit
+        self.is_verified = False
         self._writing = False
         self._copies = 0
         self._copies_changed = threading.Condition()
@@ -211,7 +212,7 @@ class LmdbStore:
             if self._guard is None:
                 return LmdbReadTxn(self._env.begin(), None, self._tables, self._fail)
             raw, pages = self._guard.begin_read()
-            return LmdbReadTxn(raw, pages, self._tables, self._fail)
+            return LmdbReadTxn(raw, pages, self._tables, self._fail, self.is_verified)
         except lmdb.Error as error:
             self._fail("starting a read transaction", error)
 

@@ -21,13 +21,14 @@ from kvstore.store.storage.errors import StorageError, StoreCorruptError
 from kvstore.store.storage.fault_points import disk_point, store_point
 from kvstore.store.storage.limits import KEY_BYTES_MAX, LARGE_VALUE_BYTES
 from kvstore.store.storage.lmdb import bulk_scan
+from kvstore.store.storage.lmdb.branch_cache import Leaf
 from kvstore.store.storage.lmdb.checksummed import (
     CRC_BYTES,
     RESIDUE,
     append_checksum,
     crc_reset_bytes,
 )
-from kvstore.store.storage.lmdb.commit_pages import CommitPages, LastLeaf
+from kvstore.store.storage.lmdb.commit_pages import CommitPages
 from kvstore.store.storage.lmdb.long_keys import LongKeys, pointer_of
 from kvstore.store.storage.store import tail_name
 
@@ -88,15 +89,35 @@ def stat_bytes(stat: Any) -> int:
 class LmdbReadTxn:
     """A consistent view of the store; implements `store.ReadTxn`."""
 
-    __slots__ = ("_cursors", "_fail", "_get", "_tables", "index", "pages", "raw")
+    __slots__ = (
+        "_cursors",
+        "_fail",
+        "_get",
+        "_tables",
+        "_trusts_keys",
+        "_verified_tables",
+        "index",
+        "pages",
+        "raw",
+    )
 
     def __init__(
-        self, raw: Any, pages: CommitPages | None, tables: dict[str, LmdbTable], fail: Fail
+        self,
+        raw: Any,
+        pages: CommitPages | None,
+        tables: dict[str, LmdbTable],
+        fail: Fail,
+        trusts_keys: bool = False,
     ) -> None:
+        """With `trusts_keys`, a page that has not changed cannot have a corrupt key, so a search
+        need not verify the record before the one that it finds."""
         self.raw = raw
         """The underlying LMDB transaction, used for copying the store."""
         self.pages = pages
         """The pages of the commit that this transaction began with; None in a read-only store."""
+        self._trusts_keys = trusts_keys
+        self._verified_tables: set[str] = set()
+        """The databases whose records were verified after LMDB read them, which it does once."""
         self.index: object = None
         self._get = raw.get
         self._tables = tables
@@ -153,7 +174,11 @@ class LmdbReadTxn:
         if len(key) > KEY_BYTES_MAX:
             return next(self.scan(table, key, stop), None)
         try:
-            item = _check_around(spec, spec.seed, self._cursor(spec), key)
+            cursor = self._cursor(spec)
+            if self._trusts_keys:
+                item = _find(spec, spec.seed, cursor, key)
+            else:
+                item = _check_around(spec, spec.seed, cursor, key)
         except lmdb.Error as error:
             self._fail(f"reading table {table}", error)
         if item is not None:
@@ -270,10 +295,15 @@ class LmdbReadTxn:
     def close(self) -> None:
         self.raw.abort()
 
-    def verify_pages(self, database: str, low: bytes, high: bytes | None) -> None:
-        """See `CommitPages.verify_range`."""
-        if self.pages is not None:
-            self.pages.verify_range(database, low, high)
+    def verify_pages(self, database: str, low: bytes, high: bytes | None) -> Leaf:
+        """Verifies the pages that a search from `low` up to and including `high` has used."""
+        pages = self.pages
+        if pages is None:
+            return 0, b"", None
+        if database not in self._verified_tables:
+            pages.verify_table_records()
+            self._verified_tables.add(database)
+        return pages.verify_range(database, low, high)
 
     def _check_absent(self, spec: LmdbTable, cursor: Any, key: bytes) -> None:
         _check_miss(spec, spec.seed, cursor, key)
@@ -286,20 +316,20 @@ class LmdbReadTxn:
         begin = pointer_of(start) if len(start) > KEY_BYTES_MAX else start
         if stop is not None and len(stop) > KEY_BYTES_MAX:
             limit = pointer_of(stop) + b"\0"  # The pointer itself is still in range.
-        pages = self.pages
-        leaf: LastLeaf = 0, b""  # Nothing has been verified, so every key is beyond this leaf.
+        leaf: Leaf = 0, b"", b""  # Nothing has been verified, so every key is beyond this leaf.
         try:
             cursor = self.raw.cursor(spec.root)
-            is_found = _check_around(spec, seed, cursor, begin) is not None
-            for key, stored in cursor.iternext() if is_found and cursor.set_range(begin) else ():
+            if not self._trusts_keys:
+                _check_around(spec, seed, cursor, begin)
+            for key, stored in cursor.iternext() if cursor.set_range(begin) else ():
                 if _extend(seed, key + stored) != RESIDUE:
                     _raise_corrupt(spec, key)
                 if key < begin:
                     _raise_out_of_order(spec, key)
                 if limit is not None and key >= limit:
                     break
-                if (end := leaf[1]) is not None and key >= end and pages is not None:
-                    leaf = pages.verify_range(spec.name, begin, key)
+                if (end := leaf[2]) is not None and key >= end:
+                    leaf = self.verify_pages(spec.name, begin, key)
                 begin = key + b"\0"
                 if len(key) <= KEY_BYTES_MAX:
                     yield key, stored[:_PAYLOAD_END]
@@ -308,8 +338,11 @@ class LmdbReadTxn:
                 yield from self._long(spec).ascend(stored[:_PAYLOAD_END], head, start, stop)
         except lmdb.Error as error:
             self._fail(f"scanning table {spec.name}", error)
-        if pages is not None:
-            pages.verify_rest(spec.name, leaf, begin, limit)
+        number, _, end = leaf
+        if self.pages is not None and number and (end is None or (limit and limit < end)):
+            self.pages.verify_page(number)  # The scan has read no other since it verified them.
+        else:
+            self.verify_pages(spec.name, begin, limit)
 
     def _scan_reverse(
         self, spec: LmdbTable, start: bytes, stop: bytes | None
@@ -328,7 +361,7 @@ class LmdbReadTxn:
                 is_found = cursor.last()
             else:
                 is_found = cursor.prev()
-            pages, leaf_start = self.pages, _AFTER_ALL_KEYS
+            leaf_start = _AFTER_ALL_KEYS
             for key, stored in cursor.iterprev() if is_found else ():
                 if _extend(seed, key + stored) != RESIDUE:
                     _raise_corrupt(spec, key)
@@ -336,9 +369,9 @@ class LmdbReadTxn:
                     _raise_out_of_order(spec, key)
                 if key < floor:
                     break
-                if pages is not None and key < leaf_start:
-                    pages.verify_range(spec.name, key, limit)
-                    leaf_start = pages.leaf_start(spec.name, key)
+                if key < leaf_start:
+                    self.verify_pages(spec.name, key, limit)
+                    leaf_start = self.verify_pages(spec.name, key, key)[1]
                 limit = key
                 if len(key) <= KEY_BYTES_MAX:
                     yield key, stored[:_PAYLOAD_END]
@@ -629,6 +662,19 @@ def _check_long(spec: LmdbTable, key: bytes) -> None:
         )
 
 
+def _find(spec: LmdbTable, seed: int, cursor: Any, key: bytes) -> tuple[bytes, bytes] | None:
+    """Returns the first raw record at or after `key`, after verifying it."""
+    if not cursor.set_range(key):
+        return None
+    pair: tuple[bytes, bytes] = cursor.item()  # The compiled build can unpack this unchecked.
+    found, stored = pair
+    if _extend(seed, found + stored) != RESIDUE:
+        _raise_corrupt(spec, found)
+    if found < key:
+        _raise_out_of_order(spec, found)
+    return pair
+
+
 def _check_around(
     spec: LmdbTable, seed: int, cursor: Any, key: bytes
 ) -> tuple[bytes, bytes] | None:
@@ -636,25 +682,15 @@ def _check_around(
 
     A record's checksum cannot reveal records that a search missed. A corrupt key in a leaf or
     branch page misdirects the search, which then ends next to the corrupt record or between two
-    records that do not bracket `key`. Checking both neighbors detects this, even where page
-    checksums cannot: in a read-only store, and after the write transaction has moved the record.
+    records that do not bracket `key`. Checking both neighbors detects this where page checksums
+    cannot: in a read-only store, if the key was corrupt when the store was opened, and after the
+    write transaction has moved the record.
 
     The cursor is left at the predecessor, or without a position if there is none.
     """
-    item: tuple[bytes, bytes] | None = None
-    pair: tuple[bytes, bytes]  # The annotation lets the compiled build unpack it unchecked.
-    if cursor.set_range(key):
-        pair = item = cursor.item()
-        found, stored = pair
-        if _extend(seed, found + stored) != RESIDUE:
-            _raise_corrupt(spec, found)
-        if found < key:
-            _raise_out_of_order(spec, found)
-        is_first = not cursor.prev()
-    else:
-        is_first = not cursor.last()
-    if not is_first:
-        pair = cursor.item()
+    item = _find(spec, seed, cursor, key)
+    if cursor.last() if item is None else cursor.prev():
+        pair: tuple[bytes, bytes] = cursor.item()
         found, stored = pair
         if _extend(seed, found + stored) != RESIDUE:
             _raise_corrupt(spec, found)

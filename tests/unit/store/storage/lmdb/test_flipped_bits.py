@@ -53,6 +53,7 @@ class Case:
         self.path = path
         self.lock_path = path.with_name(f"{path.name}-lock")
         self.store = LmdbStore(path, TABLES, map_bytes=2**26)
+        self.store.is_verified = True  # Reads then rely on the pages' checksums alone.
         self.model: Model = {}
         self.errors = 0
         self._rng = random.Random(1)
