@@ -12,7 +12,6 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 import google_crc32c
-import lmdb
 import msgpack
 from google.protobuf.message import DecodeError
 
@@ -250,12 +249,12 @@ def _stored_records() -> Iterator[Feed]:
     """Writes the input to the store file as the raw, checksummed value of a record."""
     with TemporaryDirectory() as directory:
         store = LmdbStore(Path(directory) / "s", [_TABLE], map_bytes=1 << 20)
-        raw: lmdb.Environment = store._env
         root = store._tables["keys"].root
 
         def feed(data: bytes) -> None:
-            with raw.begin(write=True) as txn:
-                txn.put(b"k", data, db=root)
+            writing = store.write()
+            writing.raw.put(b"k", data, db=root)
+            writing.commit()
             txn = store.read()
             try:
                 found = txn.get("keys", b"k")

@@ -33,6 +33,7 @@ from kvstore.store.storage.errors import (
 )
 from kvstore.store.storage.layout import Layout, StoreMark, StoreTrust
 from kvstore.store.storage.lmdb import verification
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.snapshot import snapshot_name
 from kvstore.store.storage.wal import scan as wal_scan
 from kvstore.store.storage.wal.remains import readable_headers
@@ -635,7 +636,10 @@ async def test_upgrade_without_an_intact_state_changes_no_file(
         flip_store(node)
         if is_inherited:
             delete_snapshots(node)
-            with mock.patch.object(OsHost, "verify_content"):
+            with (
+                mock.patch.object(OsHost, "verify_content"),
+                mock.patch.object(LmdbStore, "_verify_all"),
+            ):
                 opened = runtime_of(node).opened
                 opened.files.write_snapshot(opened.cluster_id)
         await nodes.by_name.pop(node.config.name).stop()
