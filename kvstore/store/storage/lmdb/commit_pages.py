@@ -18,6 +18,7 @@ import struct
 from collections.abc import Container
 from typing import Final
 
+from kvstore.store.storage.lmdb.branch_cache import BranchCache, Leaf
 from kvstore.store.storage.lmdb.engine import table_name
 from kvstore.store.storage.lmdb.page_checksums import PageChecksums
 from kvstore.store.storage.lmdb.page_format import PageFormat, Tree
@@ -26,8 +27,6 @@ _EMPTY: Final[Tree] = (0, 0)
 _LEAVES: Final = 1
 _OVERFLOW: Final = 0
 """The lowest levels of a tree. Levels count upward, because a tree grows at its root."""
-_CACHED_BRANCHES_MAX: Final = 1024
-"""The number of branch pages whose children stay decoded until a commit replaces them."""
 
 
 class CommitPages:
@@ -47,55 +46,35 @@ class CommitPages:
         self._main_pages: list[int] = []
         """The pages of the main database, which has the record of each table."""
         self._tables: dict[str, Tree] = {}
-        self._last_path: tuple[str, bytes, bytes | None, list[int]] = "", b"", None, []
-        """The database, bounds and pages of the last leaf, which the next read often needs too."""
-        self._branches: dict[int, list[int]] = {} if before is None else before._branches
+        self._branches: BranchCache = BranchCache(checksums) if before is None else before._branches
         try:
             self._add_pages(before)
         except (IndexError, UnicodeDecodeError, struct.error) as error:
             checksums.fail("its page structure", f"a page cannot be decoded ({error})")
 
-    def verify_range(self, database: str, low: bytes, high: bytes | None) -> bytes | None:
-        """Verifies the pages on which the keys from `low` up to and including `high` belong.
+    def verify_range(self, database: str, low: bytes, high: bytes | None) -> Leaf:
+        """Verifies the pages on which the keys from `low` up to and including `high` belong, from
+        the database's root down. Returns the last leaf."""
+        tree = self._tables[database]
+        while True:
+            leaf = self._branches.verify_path(tree, low, self.transaction)
+            end = leaf[2]
+            if end is None or (high is not None and high < end):
+                return leaf
+            low = end
 
-        Returns the lowest key that belongs on a later leaf, or None if there is none.
-        """
-        self.verify_table_records()
-        end = self.verify_leaf(database, low)[1]
-        while end is not None and (high is None or end <= high):
-            end = self.verify_leaf(database, end)[1]
-        return end
-
-    def verify_leaf(self, database: str, key: bytes) -> tuple[bytes, bytes | None]:
-        """Verifies the pages from the root to the leaf on which `key` belongs.
-
-        Returns the lowest key that belongs on that leaf, and the lowest that belongs on the next.
-        """
-        checksums, transaction = self._checksums, self.transaction
-        last_database, start, end, path = self._last_path
-        if database == last_database and start <= key and (end is None or key < end):
-            for number in path:
-                checksums.verified(number, transaction)
-            return start, end
-        depth, number = self._tables[database]
-        start, end, path = b"", None, []
-        for level in range(depth, _OVERFLOW, -1):
-            page = checksums.verified(number, transaction)
-            path.append(number)
-            if level > _LEAVES:
-                number, start, end = self._format.search(page, key, start, end)
-        self._last_path = database, start, end, path
-        return start, end
+    def verify_page(self, number: int) -> None:
+        """Verifies one page."""
+        self._checksums.verify(number, self.transaction)
 
     def verify_table_records(self) -> None:
         """Verifies the pages that have each table's root and number of records."""
         for number in self._main_pages:
-            self._checksums.verified(number, self.transaction)
+            self.verify_page(number)
 
     def verify_free_list(self) -> None:
         """Verifies the list from which the next commit takes its pages."""
-        for number in self._free_list_pages:
-            self._checksums.verified(number, self.transaction)
+        self._checksums.verify_all(self._free_list_pages, self.transaction)
 
     def verify_all(self, skipped: Container[str]) -> None:
         """Verifies every page that has a checksum, except those of the `skipped` databases."""
@@ -103,11 +82,11 @@ class CommitPages:
         self.verify_free_list()
         for depth, root in [tree for name, tree in self._tables.items() if name not in skipped]:
             numbers = {root}
-            for level in range(depth, _OVERFLOW, -1):
-                pages, numbers = self._checksums.all_verified(numbers, self.transaction), set()
-                for _, page in pages:
-                    if level > _LEAVES:
-                        numbers.update(self._format.children(page))
+            for _ in range(depth - _LEAVES):
+                pages = [self._checksums.verified(each, self.transaction) for each in numbers]
+                numbers = {child for page in pages for child in self._format.children(page)}
+            if depth:
+                self._checksums.verify_all(numbers, self.transaction)
 
     def _add_pages(self, before: CommitPages | None) -> None:
         old_main = old_free_list = _EMPTY
@@ -146,17 +125,19 @@ class CommitPages:
                 new_pages.add(new_root)
             replaced, added = old_pages - new_pages, new_pages - old_pages
             changed.update(replaced, added)
+            checksums.verify_all(replaced, transaction - 1)
+            checksums.add(added, transaction)
             old_pages, new_pages = set(), set()
-            for number, page in checksums.all_verified(replaced, transaction - 1):
-                if level > lowest:
-                    old_pages.update(self._branches.pop(number, None) or self._below(page, level))
-            for number, page in checksums.add(added, transaction):
-                if level > lowest:
-                    if len(self._branches) >= _CACHED_BRANCHES_MAX:
-                        self._branches.clear()
-                    children = self._branches[number] = self._below(page, level)
-                    new_pages.update(children)
+            if level > _LEAVES:
+                for number in replaced:
+                    old_pages.update(self._branches.remove(number, transaction - 1))
+                for number in added:
+                    new_pages.update(self._branches.add(number, transaction))
+            elif level > lowest:
+                old_pages = self._overflow_pages(replaced, transaction - 1)
+                new_pages = self._overflow_pages(added, transaction)
         return changed
 
-    def _below(self, page: bytes, level: int) -> list[int]:
-        return self._format.children(page) if level > _LEAVES else self._format.overflow_pages(page)
+    def _overflow_pages(self, leaves: set[int], transaction: int) -> set[int]:
+        pages = (self._checksums.verified(number, transaction) for number in leaves)
+        return {number for page in pages for number in self._format.overflow_pages(page)}
