@@ -447,7 +447,7 @@ class MemberFiles:
         """Sets the store aside, and first the snapshots, which may have been copied from it."""
         for file in self.snapshots():
             self.disk.rename(file.path, file.path.with_name(file.path.name + DAMAGED_SUFFIX))
-        self.disk.sync_dir(self._snapshot_volume)
+            self.disk.sync_dir(self.snapshot_dir)
         self.close_store()
         self.quarantine_store(reason)
 
@@ -499,6 +499,7 @@ class MemberFiles:
             finally:
                 self._clear_stale_readers()
             self.check_written()
+            self.store.verify_pages()
         else:
             self.store.copy_to(self._next_store, stop=stop)
 
