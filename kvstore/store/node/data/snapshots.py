@@ -102,10 +102,13 @@ class Snapshots:
     # ---- creating --------------------------------------------------------------------------
 
     async def _make_periodically(self) -> None:
+        clock, retry_at = self._runtime.core.clock, 0.0
         while True:
             await asyncio.sleep(SNAPSHOT_CHECK_S)
             try:
                 self._files.check_written()
+                if clock() < retry_at and not self._files.is_frozen:
+                    continue
                 # A snapshot in progress may make this one unnecessary, so do not queue behind it.
                 if not self._create_lock.locked() and self.due():
                     self._periodic_index = self._runtime.core.applier.applied_index
@@ -118,7 +121,7 @@ class Snapshots:
             except NoSpaceError as error:
                 # `disk_space` has the log released before it fills the disk.
                 _LOG.log(logging.DEBUG if self.latest else logging.ERROR, "%s", error)
-                await asyncio.sleep(SNAPSHOT_RETRY_S)
+                retry_at = clock() + SNAPSHOT_RETRY_S
             except StoreCorruptError as error:
                 self._runtime.loop.fail(error)
             except StorageError as error:
