@@ -156,22 +156,18 @@ async def test_a_write_whose_keys_grow_on_the_way_is_measured_again(tmp_path):
 
 
 @on_loop
-async def test_expensive_writes_take_turns_and_others_do_not_wait_for_them(tmp_path):
+async def test_cheap_writes_pass_the_expensive_ones_that_wait(tmp_path):
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await fill(node, 4, bytes(MIB // 4))
-        finished = []
-
-        async def copy():
-            await txn(node, *copies(4))
-            finished.append("copy")
-
-        copying = asyncio.gather(*(copy() for _ in range(40)))
-        while not node.admission.growth.waiting:  # noqa: ASYNC110 - no time may pass
-            await asyncio.sleep(0)
+        growth = node.admission.growth
+        growth.add(growth.large_limit_bytes)
+        copying = asyncio.gather(*(txn(node, *copies(4)) for _ in range(40)))
+        await until_async(lambda: growth.waiting)
         await put(node, b"other")
         await txn(node, {"request_put": {"key": b"other", "ignore_value": True}})
-        assert len(finished) < 40, "the cheap writes waited for all earlier ones"
+        assert (await get(node, b"a/0")).kvs[0].version == 1
+        growth.add(-growth.large_limit_bytes)
         await copying
         assert (await get(node, b"a/0")).kvs[0].version == 41
 
