@@ -20,6 +20,7 @@ from kvstore.base.metrics import Metrics
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Backups
 from kvstore.store.node.data.bootstrap import OpenedMember, open_member
+from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.empty_start import GENESIS
 from kvstore.store.node.data.first_member import ConflictMarker
 from kvstore.store.node.data.free_space import DiskMonitor
@@ -28,12 +29,14 @@ from kvstore.store.node.data.snapshot_installing import SnapshotInstaller
 from kvstore.store.node.data.snapshot_sending import SnapshotSender
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.store_replacement import StoreSwaps
+from kvstore.store.node.data.store_streams import StoreStreams
 from kvstore.store.node.errors import StopKind, StopReason
 from kvstore.store.node.host import Host
 from kvstore.store.node.interfaces import Overlay
 from kvstore.store.node.limits import (
     STOP_TRANSFER_S,
     SWEEP_IDLE_S,
+    SWEEP_QUOTA_BYTES,
     SWEEP_SCAN_FACTOR,
     SWEEP_SLICE_REVISIONS,
     SWEEP_SLICES,
@@ -130,6 +133,9 @@ class MemberRuntime:
         self._leaving: dict[int, Member] = {}
         self._durable_members: Mapping[int, Member] = {}
         self._stopped = False
+        self._discarded_because = ""
+        self.muted_peers: set[int] = set()
+        """The peers whose Raft messages are dropped instead of sent."""
         self.is_closing_files = False
         """Whether `stop` is waiting for the last writes and syncs, or was canceled meanwhile."""
         self._notify_members_changed: Callable[[], None] = lambda: None
@@ -170,10 +176,12 @@ class MemberRuntime:
         self.peer_rpc = PeerRpcClient(
             self.peers, own, lambda: self.core.leader_id, self.timing.request_s
         )
+        self.space = DiskSpace(self)
         self.snapshots = Snapshots(self)
-        self.backups = Backups(self, partial(host.worker, "kvstore-backup"))
+        self.streams = StoreStreams(self, partial(host.worker, "kvstore-stream"))
+        self.backups = Backups(self)
         self.swaps = StoreSwaps(self)
-        self.sender = SnapshotSender(self)
+        self.sender = SnapshotSender(self, partial(host.worker, "kvstore-stream"))
         self.installer = SnapshotInstaller(self)
         self.scrubber = Scrubber(self)
         marker = ConflictMarker(config, host, self.log_reads, self.member_id)
@@ -243,11 +251,12 @@ class MemberRuntime:
             config=self.config,
             metrics=self.metrics,
             snapshot_dir=opened.files.snapshot_dir,
+            received_store=opened.files.received_store,
             on_messages=lambda arrived: self.loop.receive(self.disk_monitor.admitted(arrived)),
             on_unreachable=lambda peer_id: self.core.raft.report_unreachable(peer_id),
             on_snapshot=lambda message, path: self.installer.received(message, path),
             prepare_snapshot=lambda meta, path: self.installer.prepare(meta, path),
-            on_snapshot_offered=lambda size, is_done: self.installer.offered(size, is_done),
+            on_snapshot_offered=lambda size, transfer: self.installer.offered(size, transfer),
             rpc_handlers=self._rpc_handlers,
             cluster=self._cluster,
             removed=lambda member_id: member_id in self.core.machine.removed_members,
@@ -289,6 +298,7 @@ class MemberRuntime:
         if self.config.initial_election_tick_advance:
             self._advance_election()
         self.snapshots.start()
+        self.space.start()
 
     def _advance_election(self) -> None:
         """Starts the first election without waiting for a timeout.
@@ -331,6 +341,7 @@ class MemberRuntime:
         if clean:
             await self._drain()
         await self.swaps.close()
+        await self.space.stop()
         await self.loop.stop()
         await self.log_reads.close()
         self.opened.files.freeze_sizes()
@@ -339,7 +350,16 @@ class MemberRuntime:
         await self.copies.close()
         await self.response_worker.close()
 
+    def discard_state(self, reason: StopReason) -> None:
+        """Stops serving at once. `stop` then leaves the files for a repair from peers."""
+        self._discarded_because = reason.message
+        self._fail(reason)
+        self.core.close()
+
     def _close_files(self, clean: bool) -> None:
+        if self._discarded_because:
+            self.opened.files.set_state_aside(self._discarded_because)
+            self.opened.wal.mark_incomplete(self.core.raft.term)
         self.opened.wal.close()
         self.opened.files.close(clean=clean)
 
@@ -419,7 +439,8 @@ class MemberRuntime:
 
     def send(self, peer_id: int, messages: list[Message]) -> None:
         """Sends messages to a peer. They may be dropped."""
-        self.peers.send(peer_id, messages)
+        if peer_id not in self.muted_peers:
+            self.peers.send(peer_id, messages)
 
     def send_snapshot(self, peer_id: int) -> None:
         """Sends a snapshot to a peer, creating one if necessary."""
@@ -447,6 +468,13 @@ class MemberRuntime:
                 raft.compact_log(min(fetch.last, raft.applied_index))
                 self.loop.fetched(fetch, [])
 
+        def skip() -> None:
+            self.core.raft.prefer_snapshot(fetch.peer)
+            self.loop.fetched(fetch, [])
+
+        if self.sender.is_faster_than_log(fetch):
+            self._loop.call_soon(skip)
+            return
         self.log_reads.submit(lambda: reader.read(fetch.first, fetch.last, fetch.max_bytes), report)
 
     def begin_install(self, persist: Persist) -> None:
@@ -461,6 +489,10 @@ class MemberRuntime:
         task.add_done_callback(report)
         self._install = task
 
+    def reserve_segment(self, size_bytes: int, write: Callable[[], None]) -> None:
+        """Calls `write` once there is disk space for another WAL segment."""
+        self.space.reserve_segment(size_bytes, write)
+
     def background(self) -> bool:
         """Runs one slice of the compaction sweep, followed by the same delay as in etcd.
 
@@ -468,8 +500,13 @@ class MemberRuntime:
         sweep's data from the CPU caches. There is no delay while the store is nearly full.
         """
         core, machine = self.core, self.core.machine
+        if core.applier.is_held and not machine.swept:
+            return False
+        revisions = SWEEP_SLICE_REVISIONS
+        if self.config.quota_bytes > 0:
+            revisions = min(revisions, self.config.quota_bytes // SWEEP_QUOTA_BYTES + 1)
         if machine.is_sweep_behind(2):
-            machine.sweep(SWEEP_SLICE_REVISIONS)
+            machine.sweep(revisions)
             return True
         if machine.swept or self._sweep_delayed:
             self._notify_swept()
@@ -478,14 +515,14 @@ class MemberRuntime:
         if activity != self._activity:
             self._activity, self._active_at = activity, now
         if not self._sweep_slices or self._active_at < now:
-            machine.sweep(1 if faults.maybe("sweep.one_revision") else SWEEP_SLICE_REVISIONS)
+            machine.sweep(1 if faults.maybe("sweep.one_revision") else revisions)
             self._notify_swept()
             self._sweep_slices += 1
             idle = now - self._active_at >= SWEEP_IDLE_S
             if idle and self._sweep_slices < SWEEP_SLICES and not machine.swept:
                 return True
         config = self.config
-        scanned = self._sweep_slices * SWEEP_SLICE_REVISIONS * SWEEP_SCAN_FACTOR
+        scanned = self._sweep_slices * revisions * SWEEP_SCAN_FACTOR
         delay_s = config.compaction_sleep_ms / 1000 * scanned / config.compaction_batch_limit
         self._sweep_slices = 0
         self._sweep_delayed = True
@@ -516,6 +553,7 @@ class MemberRuntime:
         self.on_tick()
         self.durable_members()
         self.scrubber.tick()
+        self.space.growth.tick()
         if self._campaigns_first:
             self._advance_election()
 
@@ -571,10 +609,6 @@ class MemberRuntime:
     def scratch_dir(self) -> Path:
         """Returns the directory for large temporary files, on the data disk."""
         return self.opened.files.scratch_dir()
-
-    def free_disk_bytes(self) -> int:
-        """Returns the free space on the member's fullest disk. Blocks on I/O."""
-        return self.opened.files.free_bytes()
 
 
 class _History:

@@ -26,7 +26,8 @@ class TableSpec:
     name: str
     long_keys: bool = False
     grows: bool = False
-    """Whether new keys always sort last, so that pages can be filled completely."""
+    """Whether new keys always sort last, and values never change. Pages are then filled completely,
+    and a record that `get` finds is right if its own checksum matches."""
 
 
 def tail_name(table: str) -> str:
@@ -49,7 +50,7 @@ class EngineInfo:
 
 
 class ReadTxn(Protocol):
-    """A consistent view. Reads verify checksums and raise StoreCorruptError on a mismatch."""
+    """A consistent view. Reads verify what they depend on, and raise StoreCorruptError."""
 
     index: object
     """None, or an index of the store that the caller attaches for its own readers."""
@@ -87,6 +88,18 @@ class ReadTxn(Protocol):
 
         This costs half as much as `scan`, for callers that need no values. It returns up to
         `max_keys` keys, fewer if keys are long, and none only when the table is exhausted.
+        """
+
+    def value_sizes(self, table: str) -> Iterator[int]:
+        """Yields the size of each value of a table without long keys, in order and unverified."""
+
+    def scan_batches(
+        self, table: str, counts: Iterable[int]
+    ) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Yields the keys and the values of a whole table without long keys, `counts` at a time.
+
+        This costs a third as much as `scan`. Raises StoreCorruptError unless the counts add up to
+        the number of records that the table has and should have.
         """
 
     def count(self, table: str) -> int:
@@ -158,9 +171,15 @@ class Store(Protocol):
         """Returns the space used by live records (etcd's dbSizeInUse)."""
 
     def check_written(self) -> None:
-        """Raises StoreCorruptError if write-back of an unsynced page has failed.
+        """Raises StoreCorruptError if write-back of an unsynced page has failed, or if any thread
+        has found a corrupt page. The check takes microseconds."""
 
-        Reads could then return a stale page. The check takes microseconds.
+    def verify_pages(self) -> None:
+        """Raises StoreCorruptError unless the file is as the last commit left it.
+
+        Only this process knows that commit, so it must call this when another one reads the file.
+        It runs in a thread. It skips tables that only grow: their records cannot be outdated, and
+        the reader verifies their checksums, order and number.
         """
 
     def sync(self) -> None:

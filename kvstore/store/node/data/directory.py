@@ -19,15 +19,16 @@ from typing import NamedTuple
 
 from kvstore.store.backup.export_process import ExportedStore
 from kvstore.store.node.config import NodeConfig
+from kvstore.store.node.data.disk_usage import DiskUsage, measure_usage
 from kvstore.store.node.data.repair_history import SNAPSHOT, STORE, RepairHistory
+from kvstore.store.node.data.snapshot_process import describe
 from kvstore.store.node.errors import ForeignDataDirError
 from kvstore.store.node.host import Host, Lock
 from kvstore.store.node.leases.deadlines import minimum_ttl_s
-from kvstore.store.node.limits import APPLY_BATCH_ENTRIES, DAMAGED_BYTES_MAX, ENOUGH_FREE_DISK_BYTES
+from kvstore.store.node.limits import APPLY_BATCH_ENTRIES, DAMAGED_BYTES_MAX
 from kvstore.store.statemachine import StateMachine, StateMachineConfig
-from kvstore.store.statemachine.membership import conf_state
-from kvstore.store.statemachine.meta import load_state
 from kvstore.store.statemachine.quota import WHEN_FULL_PERCENT
+from kvstore.store.statemachine.tables import KEYS
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.device_check import require_working_device
 from kvstore.store.storage.disk import Disk
@@ -39,10 +40,10 @@ from kvstore.store.storage.errors import (
     WalMissingError,
 )
 from kvstore.store.storage.fault_points import disk_point
-from kvstore.store.storage.layout import Layout, StoreMark
+from kvstore.store.storage.layout import DAMAGED_SUFFIX, Layout, StoreMark, StoreTrust
 from kvstore.store.storage.lmdb.engine import check_engine
-from kvstore.store.storage.snapshot_stream import SnapshotStream
-from kvstore.store.storage.store import ReadTxn, Store
+from kvstore.store.storage.snapshot_stream import LiveSnapshot, SnapshotStream
+from kvstore.store.storage.store import Store
 from kvstore.store.storage.wal.log import RecoveredLog, Wal, WalIdentity, log_exists
 from kvstore.store.storage.wal.scan import Scan, scan_log
 from kvstore.store.storage.wal.witness import WITNESS_NAME
@@ -50,8 +51,6 @@ from raft.types import Entry, HardState, SnapshotMeta
 
 _LOG = logging.getLogger(__name__)
 _SCRATCH = "scratch"
-DAMAGED_SUFFIX = ".damaged"
-"""Appended to the name of a corrupt segment or snapshot, which is kept for inspection."""
 _ADMITTED = re.compile(r"admitted-([0-9]+)")
 _RESTORED = re.compile(r"restored-([0-9a-f]{1,16})")
 
@@ -85,13 +84,17 @@ class MemberFiles:
         self.log_dir = layout.wal
         self.snapshot_dir = layout.snap
         """The directory of local and received snapshot files."""
-        self._next_store = layout.store.with_name("next.mdb")
-        self._aside = layout.store.with_name(f"{layout.store.name}.aside")
+        self._next_store = layout.next_store
+        self.received_store = layout.received_store
+        """The store that is extracted from a snapshot while it arrives."""
+        self._is_next_store_synced = True
         self._lock = lock
         self._store: Store | None = None
         self._sizes = StoreSizes(0, 0)
         self._sizes_frozen = False
         self._early_scan: Scan | None = None
+        self.is_frozen = False
+        """Whether the store stands in for a snapshot, and so must stay synced and unchanged."""
         self.is_verified = True
         """False while only the structure of the store has been verified since the start."""
         self.repairs = RepairHistory(disk, layout.repairs, host.wall_s)
@@ -124,24 +127,9 @@ class MemberFiles:
             raise
         return files
 
-    @property
-    def fullest_dir(self) -> Path:
-        """The data, snapshot or WAL directory, whichever has the least free space."""
-        layout = self._layout
-        return min((layout.db, self._snapshot_volume, layout.wal), key=self.disk.free_bytes)
-
-    @property
-    def _snapshot_volume(self) -> Path:
-        """The snapshot directory or, until a snapshot recreates a deleted one, its parent."""
-        return self.snapshot_dir if self.disk.exists(self.snapshot_dir) else self._layout.member
-
-    def free_bytes(self) -> int:
-        """Returns the free space in `fullest_dir`."""
-        return self.disk.free_bytes(self.fullest_dir)
-
-    def data_free_bytes(self) -> int:
-        """Returns the free space for the store and its snapshots, ignoring a separate WAL disk."""
-        return min(map(self.disk.free_bytes, (self._layout.db, self._snapshot_volume)))
+    def usage(self) -> DiskUsage:
+        """Measures the disks and this member's files."""
+        return measure_usage(self.disk, self._layout)
 
     def scratch_dir(self) -> Path:
         """Returns a directory on the data disk for large temporary files. It is cleared at
@@ -155,8 +143,9 @@ class MemberFiles:
         snapshot.remove_unfinished(self.disk, self.snapshot_dir)
         shutil.rmtree(self._layout.member / _SCRATCH, ignore_errors=True)
         self.drop_next_store()
+        self.disk.unlink(self.received_store)
         self.disk.unlink(self._lock_of(self._next_store))
-        self.disk.unlink(self._next_store.with_suffix(".tmp"))  # see `repacking`
+        self.disk.unlink(self._next_store.with_suffix(".tmp"))  # from version 1.1
 
     # ---- the WAL ---------------------------------------------------------------------------
 
@@ -347,6 +336,8 @@ class MemberFiles:
                 raise StoreCorruptError(
                     self._layout.store, "its directory", "it is missing"
                 ) from None
+        if self._store is not None:
+            self._store.verify_pages()
 
     def crashes(self) -> int:
         """Returns the number of crashes by a fatal signal since the last `forget_crashes`."""
@@ -363,11 +354,12 @@ class MemberFiles:
         return StoreMark(self.disk, self._layout.store_mark, cache)
 
     def open_store(self) -> Store:
-        """Opens the store, or creates an empty one, and marks it as in use."""
+        """Opens the store, or creates an empty one. Marks it as in use unless it is frozen."""
         assert self._store is None, "the store is already open"
         path = self._layout.store
         is_new = not self.disk.exists(path)
-        self._mark().set_in_use()
+        if not self.is_frozen:
+            self._mark().set_in_use()
         quota = max(self._config.quota_bytes, 0)
         try:
             self._store = self._host.open_store(path, StateMachine.TABLES, quota_bytes=quota)
@@ -407,12 +399,34 @@ class MemberFiles:
         if clean:
             self._store.sync()
             self._mark().set_clean()
-        else:
+        elif not self.is_frozen:
             self._mark().set_in_use()
+
+    def freeze_store(self) -> None:
+        """Makes the store survive a power loss. Do not write to it until `thaw_store`.
+
+        A synced store may replace it meanwhile.
+        """
+        self.mark_store(clean=True)
+        self.is_frozen = True
+
+    def resume_freeze(self) -> None:
+        """Keeps the store frozen if the last process ended while it stood in for the snapshots."""
+        self.is_frozen = (
+            not self.snapshots()
+            and self.disk.exists(self._layout.store)
+            and self._mark().read() is StoreTrust.CLEAN
+        )
+
+    def thaw_store(self) -> None:
+        """Allows writes to the store again. The log must continue from a snapshot."""
+        self._mark().set_in_use()
+        self.is_frozen = False
 
     def move_store_aside(self) -> None:
         """Renames an unusable store, keeping it for inspection."""
         aside = self._layout.quarantine_store(self.disk, "aside")
+        self.is_frozen = False
         if aside is not None:
             _LOG.warning("the store was moved to %s", aside)
 
@@ -427,6 +441,14 @@ class MemberFiles:
         self.move_store_aside()
         self.repairs.record(STORE, reason)
 
+    def set_state_aside(self, reason: str) -> None:
+        """Sets the store aside, and first the snapshots, which may have been copied from it."""
+        for file in self.snapshots():
+            self.disk.rename(file.path, file.path.with_name(file.path.name + DAMAGED_SUFFIX))
+        self.disk.sync_dir(self._snapshot_volume)
+        self.close_store()
+        self.quarantine_store(reason)
+
     def rebuild_store(self, index: int, term: int) -> Store:
         """Replaces the store with the image in a snapshot. Raises SnapshotCorruptError."""
         self.extract_store(index, term)
@@ -437,6 +459,16 @@ class MemberFiles:
         SnapshotCorruptError or another StorageError, and then leaves no file."""
         path = self.snapshot_dir / snapshot.snapshot_name(index, term)
         snapshot.extract_to(self.disk, path, self._next_store)
+        self._is_next_store_synced = True
+        self._verify_next_store(path, stop)
+
+    def adopt_received_store(self, path: Path, stop: Callable[[], bool]) -> None:
+        """Like `extract_store`, for the store that was extracted while this snapshot arrived."""
+        self.disk.rename(self.received_store, self._next_store)
+        self._is_next_store_synced = False
+        self._verify_next_store(path, stop)
+
+    def _verify_next_store(self, path: Path, stop: Callable[[], bool] | None) -> None:
         try:
             self._host.verify_content(self._next_store, stop)
         except StoreCorruptError as error:
@@ -453,14 +485,20 @@ class MemberFiles:
     def drop_next_store(self) -> None:
         """Removes the file that was prepared for `take_next_store`."""
         self.disk.unlink(self._next_store)
+        self._is_next_store_synced = True
 
     def copy_store(self, stop: Callable[[], bool] = lambda: False, repack: bool = False) -> None:
         """Makes a compact copy of the store for `take_next_store`, as of the last commit."""
         self.drop_next_store()
-        self.store.copy_to(self._next_store, stop=stop)
         if repack:
-            self._host.verify_content(self._next_store, stop)
-            self._host.repack(self._next_store, stop)
+            self.verify_store(stop)
+            try:
+                self._host.repack(self._layout.store, self._next_store, stop)
+            finally:
+                self._clear_stale_readers()
+            self.check_written()
+        else:
+            self.store.copy_to(self._next_store, stop=stop)
 
     def update_copy(self, entries: list[Entry]) -> None:
         """Applies those of the entries to the copy that it lacks, and syncs it."""
@@ -475,11 +513,21 @@ class MemberFiles:
         finally:
             self.disk.unlink(self._lock_of(path))
 
+    def remove_store(self) -> None:
+        """Closes and removes a store that the log no longer continues from."""
+        self.close_store()
+        self.disk.unlink(self._layout.store)
+
     def take_next_store(self) -> Store:
         """Replaces the store with the prepared file, and opens it."""
         self.close_store()
         disk_point("swap.before_rename", self._layout.store)
         self.disk.unlink(self._lock_of(self._layout.store))
+        if not self._is_next_store_synced:
+            # Its snapshot is durable, so it need not be. ext4 would write it back during a rename
+            # that replaces a file.
+            self.thaw_store()
+            self.disk.unlink(self._layout.store)
         self.disk.rename(self._next_store, self._layout.store)
         disk_point("swap.after_rename", self._layout.store)
         self.disk.sync_dir(self._layout.db)
@@ -537,32 +585,23 @@ class MemberFiles:
             return True
         return False
 
-    def free_space_for_rebuild(self, file: SnapshotFile) -> None:
-        """Removes corrupt files if a rebuild needs their space, but only for an intact snapshot.
-
-        No repair may be in progress. Raises StorageError.
-        """
-        # Replaying the log can grow the store to its former size.
-        needed = max(map(self._size_of, (file.path, self._aside))) + self._config.wal_segment_bytes
-        if self.disk.free_bytes(self._layout.db) < needed:
-            self.verify_snapshot(file)
-            self.trim_damaged(max_bytes=0)
-
-    def _size_of(self, path: Path) -> int:
-        with suppress(FileNotFoundError), closing(self.disk.open(path)) as file:
-            return file.size()
-        return 0
-
-    def trim_damaged(self, max_bytes: int = sys.maxsize) -> None:
-        """Removes the corrupt files that exceed the size limit. No repair may be in progress."""
-        paths = [self._aside]
+    def damaged_files(self) -> list[Path]:
+        """Returns the corrupt files that are kept for inspection."""
+        paths = list(filter(self.disk.exists, [self._layout.discarded_store]))
         for directory in (self.snapshot_dir, self.log_dir):
             names = self.disk.list(directory)
             paths += (directory / name for name in names if name.endswith(DAMAGED_SUFFIX))
-        left_bytes = min(max_bytes, DAMAGED_BYTES_MAX, self.free_bytes() // 4)
-        for path in filter(self.disk.exists, reversed(paths)):
-            left_bytes -= self._size_of(path)
-            if left_bytes < 0:
+        return paths
+
+    def trim_damaged(self, max_bytes: int = sys.maxsize) -> None:
+        """Removes the corrupt files that exceed a total size.
+
+        During a repair they may have the last copy of an entry, unless there is a leader.
+        """
+        max_bytes = min(max_bytes, DAMAGED_BYTES_MAX)
+        for path in reversed(self.damaged_files()):
+            max_bytes -= self.disk.size(path)
+            if max_bytes < 0:
                 self.disk.unlink(path)
 
     def write_snapshot(
@@ -574,16 +613,6 @@ class MemberFiles:
         I/O throttling, for a snapshot that a peer or client is waiting for.
         """
 
-        def describe(txn: ReadTxn) -> snapshot.SnapshotHeader:
-            state = load_state(txn)
-            return snapshot.SnapshotHeader(
-                index=state.applied_index,
-                term=state.applied_term,
-                conf=conf_state(state.members.values()),
-                cluster_id=cluster_id,
-                engine=self.store.engine,
-            )
-
         def check(path: Path) -> None:
             try:
                 self._host.verify_content(path, stop)
@@ -594,7 +623,7 @@ class MemberFiles:
             self.disk if awaited else self.disk.throttled,
             self.snapshot_dir,
             self.store,
-            describe,
+            lambda txn: describe(txn, cluster_id, self.store.engine),
             stop=stop or (lambda: False),
             check=check,
         )
@@ -602,40 +631,34 @@ class MemberFiles:
 
     def stream_backup(self, time_marks: bytes = b"") -> SnapshotStream:
         """Opens a backup stream of the last commit."""
-        return SnapshotStream(
-            ExportedStore(self._layout.store, self._clear_stale_readers, time_marks)
+        exported = ExportedStore(self._layout.store, self._clear_stale_readers, time_marks)
+        return self._verified(SnapshotStream(exported))
+
+    def stream_snapshot(self, cluster_id: int) -> LiveSnapshot:
+        """Opens a stream of a snapshot of the last commit."""
+        # The index has no overflow pages, so `verify_pages` proves that it is still intact.
+        verified = [KEYS] if self.is_verified else []
+        image = self._host.start_snapshot(
+            self._layout.store, cluster_id, verified, self._clear_stale_readers
         )
+        return self._verified(LiveSnapshot(image))
+
+    def _verified[T: SnapshotStream](self, stream: T) -> T:
+        """Returns a subprocess's stream, unless the store that it has opened is outdated."""
+        try:
+            self.store.verify_pages()
+        except BaseException:
+            stream.close()
+            raise
+        return stream
 
     def _clear_stale_readers(self) -> None:
         if (store := self._store) is not None:
             store.clear_stale_readers()
 
     def spool(self, stream: SnapshotStream) -> None:
-        """Spools the rest of a slow client's backup to a file, which releases the store."""
+        """Spools the rest of a slow receiver's stream to a file, which releases the store."""
         stream.spill(self.disk.throttled, self.scratch_dir() / f"backup-{id(stream):x}")
-
-    def require_snapshot_space(self, segments: int = 1) -> None:
-        """Raises StorageError if a snapshot would leave no space for the next WAL segments."""
-        needed = self.store_sizes().in_use_bytes
-        free = self.disk.free_bytes(self._snapshot_volume)
-        if free < needed + segments * self._config.wal_segment_bytes:
-            raise StorageError(
-                f"not enough disk space for a snapshot: it needs {needed >> 20} MiB, and "
-                f"{free >> 20} MiB are free in {self.snapshot_dir}. Free some space; until then "
-                "the WAL keeps growing."
-            )
-
-    def space_gain(
-        self, segments: int, removed: list[SnapshotFile], added_bytes: int, enough_bytes: int
-    ) -> int:
-        """Returns the bytes that nearly full disks gain if a snapshot of `added_bytes` replaces
-        these WAL segments and snapshots. The snapshots' disk needs `enough_bytes` of free space."""
-        gain = 0
-        if self.disk.free_bytes(self.log_dir) < ENOUGH_FREE_DISK_BYTES:
-            gain += segments * self._config.wal_segment_bytes
-        if self.disk.free_bytes(self._snapshot_volume) < enough_bytes:
-            gain += sum(self._size_of(file.path) for file in removed) - added_bytes
-        return gain
 
     def prune(self, keep: int, newest: Path | None = None) -> list[SnapshotFile]:
         """Removes old snapshots (see `snapshot.prune`), and returns the remaining ones."""

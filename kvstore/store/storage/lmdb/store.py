@@ -12,8 +12,9 @@ import contextlib
 import fcntl
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -40,6 +41,7 @@ from kvstore.store.storage.limits import (
     SPARE_TXNS,
 )
 from kvstore.store.storage.lmdb.checksummed import table_seed
+from kvstore.store.storage.lmdb.commit_guard import CommitGuard
 from kvstore.store.storage.lmdb.engine import engine_version, open_file, table_name
 from kvstore.store.storage.lmdb.txn import (
     Fail,
@@ -58,6 +60,8 @@ _CORRUPTION_ERRORS: Final = (
     lmdb.InvalidError,
     lmdb.VersionMismatchError,
     lmdb.PanicError,
+    lmdb.BadRslotError,
+    lmdb.MapResizedError,
     *(  # These exist only if the library includes LMDB 1.0.
         getattr(lmdb, name) for name in ("ProblemError", "BadChecksumError") if hasattr(lmdb, name)
     ),
@@ -65,6 +69,8 @@ _CORRUPTION_ERRORS: Final = (
 _LOW_SPACE_BYTES: Final = 16 * 1024**2
 """With less free space than this, a failed commit is treated as a full disk. LMDB reports only
 EIO."""
+_PREALLOCATE_QUOTA_DIVISOR: Final = 16
+"""At most this fraction of the quota is preallocated."""
 _META_PAGES: Final = 2
 _TABLE_FLAGS_END: Final = 6
 """LMDB's table record starts with padding and key ordering flags, which are all zero for our
@@ -90,8 +96,8 @@ class LmdbStore:
         IncompatibleEngineError.
 
         `map_bytes` overrides the map size derived from the quota, for testing a full store. With
-        `read_only`, another process may write to the file concurrently. Each commit runs inside
-        `time_commit()`, in the committing thread.
+        `read_only`, another process may write to the file concurrently, so reads verify only
+        records, and no pages. Each commit runs inside `time_commit()`, in the committing thread.
         """
         self._path = path
         self._time_commit = time_commit
@@ -126,17 +132,20 @@ class LmdbStore:
 
         # Before reading, verify that no write-back has failed and that the file is complete.
         self._write_back = WriteBack(path)
+        self._guard: CommitGuard | None = None
         try:
             self.check_written()
             self._check_not_truncated()
             self._tables = self._open_tables(tables, read_only)
+            if not read_only:
+                self._guard = CommitGuard(self._env, path)
         except (lmdb.Error, StoreCorruptError) as error:
             self._write_back.close()
             self._env.close()
             if isinstance(error, lmdb.Error):
                 self._fail("opening", error)
             raise
-        self._preallocator = Preallocator(path, self._page_bytes, self.size_bytes())
+        self._preallocator = Preallocator(path, self._page_bytes, self.size_bytes(), quota_bytes)
         store_point("store.after_open", path)
 
     def _check_not_truncated(self) -> None:
@@ -201,26 +210,37 @@ class LmdbStore:
 
     def read(self) -> LmdbReadTxn:
         try:
-            return LmdbReadTxn(self._env.begin(), self._tables, self._fail)
+            if self._guard is None:
+                return LmdbReadTxn(self._env.begin(), None, self._tables, self._fail)
+            raw, pages = self._guard.begin_read()
+            return LmdbReadTxn(raw, pages, self._tables, self._fail)
         except lmdb.Error as error:
             self._fail("starting a read transaction", error)
 
     def write(self, *, long: bool = False) -> LmdbWriteTxn:
         assert not self._writing, "a write transaction is already open"
+        assert self._guard is not None, "the store is read-only"
         thread = self._long_thread if long else None
         try:
             if thread is None:
-                raw = self._env.begin(write=True)
+                raw, pages = self._guard.begin_write()
             else:
-                raw = thread.submit(self._env.begin, write=True).result()
+                raw, pages = thread.submit(self._guard.begin_write).result()
         except lmdb.Error as error:
             self._fail("starting a write transaction", error)
         self._writing = True
         if thread is None:
-            return LmdbWriteTxn(raw, self._tables, self._fail, self._write_ended, self._time_commit)
+            return LmdbWriteTxn(
+                raw, pages, self._tables, self._fail, self._write_ended, self._commit
+            )
         return LmdbLongTxn(
-            raw, self._tables, self._fail, self._write_ended, self._time_commit, thread
+            raw, pages, self._tables, self._fail, self._write_ended, self._commit, thread
         )
+
+    def _commit(self, raw: Any) -> None:
+        assert self._guard is not None
+        with self._time_commit():
+            self._guard.commit(raw)
 
     def size_bytes(self) -> int:
         if not self._size_bytes:
@@ -230,14 +250,25 @@ class LmdbStore:
     def size_in_use_bytes(self) -> int:
         if not self._in_use_bytes and not self._closed:
             with contextlib.closing(self.read()) as txn:
-                tables = sum(map(txn.size_bytes, self._tables))
-            metadata = _META_PAGES * self._page_bytes + stat_bytes(self._env.stat())
-            self._in_use_bytes = metadata + tables
+                self._in_use_bytes = self.image_bytes(txn)
         return self._in_use_bytes
 
     def check_written(self) -> None:
         if reason := self._write_back.failure():
             raise StoreCorruptError(self._path, "its on-disk pages", f"a write failed ({reason})")
+        if self._guard is not None:
+            self._guard.raise_earlier_failure()
+
+    def verify_pages(self) -> None:
+        if self._guard is not None:
+            with self._kept_open("verifying"), contextlib.closing(self.read()) as txn:
+                self._guard.verify_files()
+                self._verify_all(txn, [name for name, each in self._tables.items() if each.grows])
+
+    def _verify_all(self, txn: LmdbReadTxn, skipped: Sequence[str] = ()) -> None:
+        self.check_written()
+        if txn.pages is not None:
+            txn.pages.verify_all(skipped)
 
     def sync(self) -> None:
         store_point("store.before_final_sync", self._path)
@@ -274,27 +305,44 @@ class LmdbStore:
         stop: Callable[[], bool] = lambda: False,
     ) -> None:
         assert isinstance(txn, LmdbReadTxn)
-        with self._copies_changed:
-            if self._closed:
-                raise StoreFailedError(self._path, "copying", "the store is closed")
-            self._copies += 1
-        try:
+        with self._kept_open("copying"):
             # Once the kernel has evicted an unwritten page, reading it fails without a clear cause.
             self.check_written()
+            check = partial(self._verify_all, txn)
             with contextlib.closing(
-                LmdbImage(
-                    self._env, txn.raw, path=self._path, fail=self._fail, check=self.check_written
-                )
+                LmdbImage(self._env, txn.raw, path=self._path, fail=self._fail, check=check)
             ) as image:
                 while chunk := image.read():
                     if stop():
                         raise CopyCanceledError(self._path)
                     store_point("store.copy_piece", self._path)
                     write(chunk)
+
+    @contextlib.contextmanager
+    def _kept_open(self, action: str) -> Iterator[None]:
+        """Makes `close` wait for work in another thread."""
+        with self._copies_changed:
+            if self._closed:
+                raise StoreFailedError(self._path, action, "the store is closed")
+            self._copies += 1
+        try:
+            yield
         finally:
             with self._copies_changed:
                 self._copies -= 1
                 self._copies_changed.notify_all()
+
+    def image_bytes(self, txn: ReadTxn) -> int:
+        """Returns the size of a compacted image of the state seen by `txn`."""
+        tables = sum(map(txn.size_bytes, self._tables))
+        return _META_PAGES * self._page_bytes + stat_bytes(self._env.stat()) + tables
+
+    def copy_to_descriptor(self, txn: LmdbReadTxn, fd: int) -> None:
+        """Writes that image without holding the GIL. It verifies nothing and cannot be stopped."""
+        try:
+            self._env.copyfd(fd, compact=True, txn=txn.raw)
+        except lmdb.Error as error:
+            self._fail("copying", error)
 
     def clear_stale_readers(self) -> None:
         with self._copies_changed:  # A backup's thread calls this, possibly during `close`.
@@ -307,6 +355,8 @@ class LmdbStore:
             while self._copies:
                 self._copies_changed.wait()
         self._long_thread.shutdown()
+        if self._guard is not None:
+            self._guard.close()
         self._env.close()
         self._write_back.close()
 
@@ -354,7 +404,8 @@ def truncation_error(env: lmdb.Environment, path: Path) -> str:
 class Preallocator:
     """Maintains zeroed pages after the store's last page: twice the last transaction's growth."""
 
-    def __init__(self, path: Path, page_bytes: int, used_bytes: int) -> None:
+    def __init__(self, path: Path, page_bytes: int, used_bytes: int, quota_bytes: int = 0) -> None:
+        self._max_bytes = max(quota_bytes // _PREALLOCATE_QUOTA_DIVISOR, 0) or PREALLOCATE_BYTES_MAX
         self._path = path
         self._page: Final = bytes(page_bytes)
         self._used_bytes = used_bytes
@@ -366,7 +417,7 @@ class Preallocator:
         The store must not be written until this returns.
         """
         grown, self._used_bytes = used_bytes - self._used_bytes, used_bytes
-        ahead = min(max(2 * grown, PREALLOCATE_BYTES_MIN), PREALLOCATE_BYTES_MAX)
+        ahead = min(max(2 * grown, PREALLOCATE_BYTES_MIN), PREALLOCATE_BYTES_MAX, self._max_bytes)
         if large_bytes > grown // 2:
             # Puts do not modify the pages of such values. One page keeps the file from being short.
             ahead = len(self._page)
@@ -402,7 +453,7 @@ class LmdbImage:
         fail: Fail,
         check: Callable[[], None],
     ) -> None:
-        """Starts the copy. `check` runs at the end and raises if the copy may have stale pages."""
+        """Starts the copy. `check` runs at the end and raises if the copy may have wrong pages."""
         self._path = path
         self._fail = fail
         self._check = check
@@ -433,11 +484,11 @@ class LmdbImage:
             chunk = read_all(self._read_fd, COPY_CHUNK_BYTES)
         if not chunk:
             self._thread.join()
+            self._check()
             if isinstance(self._failure, lmdb.Error):
                 self._fail("copying", self._failure)
             if self._failure is not None:
                 raise StoreFailedError(self._path, "copying", str(self._failure)) from self._failure
-            self._check()
         return chunk
 
     def close(self) -> None:

@@ -7,12 +7,15 @@ import logging
 import os
 import threading
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from kvstore.base import faults
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
+from kvstore.store.node.data.directory import MemberFiles
+from kvstore.store.node.data.disk_account import DiskAccount
+from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.snapshot_installing import SnapshotInstaller
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES
@@ -20,18 +23,21 @@ from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import Disk, OsDisk
-from kvstore.store.storage.errors import StorageError
-from kvstore.store.storage.limits import SEGMENT_BYTES
+from kvstore.store.storage.errors import NoSpaceError, StorageError
 from kvstore.store.storage.lmdb.store import LmdbStore
 from raft.messages import InstallSnapshot
 from raft.node import RaftNode
 from tests.support.event_loops import in_real_time, on_loop
-from tests.support.internals import runtime_of
+from tests.support.internals import report_free_space, runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.nodes import forget_logs, put, running
 
 _VALUE = bytes(20_000)
 """Large enough that a few values make up half of the store."""
+
+
+def segment_count(directory: Path) -> int:
+    return len(list(directory.rglob("*.wal")))
 
 
 @pytest.fixture(autouse=True)
@@ -138,8 +144,8 @@ async def test_followers_cancel_only_a_periodic_snapshot_that_is_too_old(
             resume.wait(60)
 
     monkeypatch.setattr(Snapshots, "due", lambda _self: bool(due and due.pop()))
-    monkeypatch.setattr(Snapshots, "_release_space", AsyncMock())
-    monkeypatch.setattr(Snapshots, "_enough_free_bytes", lambda _self: (case == "short disk") << 70)
+    monkeypatch.setattr(DiskSpace, "_free_in_background", AsyncMock())
+    monkeypatch.setattr(DiskAccount, "has_space_for_copies", lambda *_: case != "short disk")
     async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
         snapshots = runtime_of(node := nodes.by_name["a"]).snapshots
         await put(node, b"k")
@@ -173,7 +179,7 @@ async def test_followers_cancel_only_a_periodic_snapshot_that_is_too_old(
 async def test_a_snapshot_for_a_follower_replaces_the_periodic_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    resume, begun, checks = threading.Event(), [], AsyncMock()
+    resume, begun, checks = threading.Event(), [], Mock()
 
     def pause(name: str) -> None:
         if name == "snapshot.begun":
@@ -181,7 +187,7 @@ async def test_a_snapshot_for_a_follower_replaces_the_periodic_one(
             resume.wait(60)
 
     monkeypatch.setattr(f"{Snapshots.__module__}.SNAPSHOT_CHECK_S", 0.01)
-    monkeypatch.setattr(Snapshots, "_release_space", checks)
+    monkeypatch.setattr(MemberFiles, "check_written", checks)
     # After `forget_logs`, any entry that the member proposes by itself would require another.
     monkeypatch.setattr(Snapshots, "_needs_second_snapshot", lambda _self, _applied: False)
     options = {"snapshot_count": 1, "snapshot_min_wal_bytes": 0, "unsafe_no_fsync": True}
@@ -199,8 +205,8 @@ async def test_a_snapshot_for_a_follower_replaces_the_periodic_one(
             checks.reset_mock()
             checks.side_effect = resume.set
             sent = await snapshots.usable()
-            finished_at = checks.await_count
-            await until_async(lambda: checks.await_count > finished_at + 1)
+            finished_at = checks.call_count
+            await until_async(lambda: checks.call_count > finished_at + 1)
         finally:
             faults.install(None)
         assert len(begun) == 1
@@ -301,7 +307,7 @@ async def test_snapshot_is_not_started_without_enough_free_space(
         snapshots = runtime_of(node).snapshots
         monkeypatch.setattr(OsDisk, "free_bytes", lambda _disk, _path: 500 << 20)
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 450 << 20)
-        with pytest.raises(StorageError, match="needs 450 MiB, and 500 MiB are free"):
+        with pytest.raises(StorageError, match=r"a snapshot of 450 MiB\. Free another 15 MiB"):
             await snapshots.make()
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 400 << 20)
         applied = runtime_of(node).core.raft.applied_index
@@ -309,20 +315,19 @@ async def test_snapshot_is_not_started_without_enough_free_space(
 
 
 @pytest.mark.patches
-@pytest.mark.parametrize(("free_gib", "is_due"), [(4, True), (100, False)])
+@pytest.mark.parametrize(("free_mib", "is_released"), [(2, True), (100, False)])
 @on_loop
 async def test_a_log_that_is_large_for_its_disk_needs_no_entry_count(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, free_gib: int, is_due: bool
+    tmp_path: Path, free_mib: int, is_released: bool
 ) -> None:
-    async with running(tmp_path, "a") as nodes:
-        runtime = runtime_of(node := nodes.by_name["a"])
-        runtime.free_disk_bytes = lambda: free_gib << 30
-        await asyncio.sleep(3)
-        await put(node, b"k")
-        assert not runtime.snapshots.due()
-        monkeypatch.setattr(runtime.opened.wal, "size_bytes_since", lambda _: 600 << 20)
-        monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 8 << 30)
-        assert runtime.snapshots.due() == is_due
+    async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
+        node = nodes.by_name["a"]
+        for _ in range(60):  # The entries are large, but store nothing.
+            request = DeleteRangeRequest(key=bytes(100_000))
+            await node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
+        report_free_space(node, ENOUGH_FREE_DISK_BYTES + (free_mib << 20))
+        await asyncio.sleep(5)
+        assert (segment_count(tmp_path) == 1) == is_released
 
 
 @pytest.mark.parametrize("restarts", [False, True])
@@ -330,9 +335,6 @@ async def test_a_log_that_is_large_for_its_disk_needs_no_entry_count(
 async def test_a_nearly_full_disk_releases_the_log_without_further_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool
 ) -> None:
-    def segments() -> int:
-        return len(list(tmp_path.rglob("*.wal")))
-
     async with running(tmp_path, "a", unsafe_no_fsync=True) as nodes:
         node = nodes.by_name["a"]
         for _ in range(60):  # The entries are large, but store nothing.
@@ -344,10 +346,9 @@ async def test_a_nearly_full_disk_releases_the_log_without_further_writes(
             node = await nodes.start("a", nodes.urls("a"))
         runtime = runtime_of(node)
         await asyncio.sleep(1)
-        assert segments() > 2
-        monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_MIN_WAL_BYTES", 2 << 20)
+        assert segment_count(tmp_path) > 2
         monkeypatch.setattr(OsDisk, "free_bytes", lambda _disk, _path: 100 << 20)
-        await until_async(lambda: segments() == 1)
+        await until_async(lambda: segment_count(tmp_path) == 1)
         await until_async(lambda: not runtime.snapshots.due())
 
 
@@ -367,16 +368,17 @@ async def test_only_files_on_the_nearly_full_disk_count(
         await runtime.loop.disk.run(runtime.opened.wal.start_segment)
         before = files.snapshots()
         short = files.log_dir if is_wal_disk else files.snapshot_dir
-        monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_MIN_WAL_BYTES", 512 << 10)
+        monkeypatch.setattr(OsDisk, "device", lambda _disk, path: path == files.log_dir)
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 8 << 20)
         monkeypatch.setattr(
             OsDisk, "free_bytes", lambda _disk, path: 100 << 20 if path == short else 1 << 40
         )
         await asyncio.sleep(3)
         if is_wal_disk:
-            await until_async(lambda: len(list(tmp_path.rglob("*.wal"))) == 1)
+            await until_async(lambda: segment_count(tmp_path) == 1)
         else:
-            assert files.snapshots() == before
+            assert files.snapshots() == before[:1]
+            assert segment_count(tmp_path) == 2
 
 
 @pytest.mark.patches
@@ -394,7 +396,6 @@ async def test_a_disk_without_space_for_a_snapshot_retains_the_newest_intact_one
             made.append(await runtime.snapshots.make())
         if is_corrupt:
             made[1].path.write_bytes(made[1].path.read_bytes()[:-100])
-        monkeypatch.setattr("kvstore.store.node.data.snapshots.SNAPSHOT_MIN_WAL_BYTES", 1000)
         monkeypatch.setattr(LmdbStore, "size_in_use_bytes", lambda _store: 600 << 20)
         monkeypatch.setattr(OsDisk, "free_bytes", lambda _disk, _path: free_mib << 20)
         await until_async(lambda: len(files.snapshots()) == 1)
@@ -434,7 +435,6 @@ async def test_a_second_snapshot_waits_until_it_leaves_enough_space(
 async def test_a_follower_removes_its_spare_snapshot_to_receive_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The free space fits the snapshot and its store, but not the WAL segment that follows them."""
     async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
         leader = await nodes.leader()
         behind = next(node for node in nodes.by_name.values() if node is not leader)
@@ -448,34 +448,29 @@ async def test_a_follower_removes_its_spare_snapshot_to_receive_one(
         await forget_logs(leader)
 
         def free_bytes(_disk: Disk, path: Path) -> int:
-            return SEGMENT_BYTES if path == spare.parent and spare.exists() else 1 << 40
+            return MIN_FREE_DISK_BYTES // 4 if path == spare.parent and spare.exists() else 1 << 40
 
-        # Scale the limits down, so that only the offered snapshot lacks space.
-        for name in ("snapshots.ENOUGH", "free_space.ENOUGH", "free_space.MIN"):
-            monkeypatch.setattr(f"kvstore.store.node.data.{name}_FREE_DISK_BYTES", SEGMENT_BYTES)
+        # Only the offer shall free space.
+        monkeypatch.setattr(DiskSpace, "_free_in_background", AsyncMock())
+        monkeypatch.setattr(DiskSpace, "is_short", lambda *_, **__: False)
         monkeypatch.setattr(OsDisk, "free_bytes", free_bytes)
         back = await nodes.start(behind.config.name, nodes.urls("a", "b", "c"))
         await until_async(lambda: back.revision == leader.revision)
-        assert "the snapshot needs 64 MiB" in caplog.text
+        assert not spare.exists() and "rejected the snapshot" not in caplog.text
         await until_async(lambda: len(runtime_of(back).opened.files.snapshots()) == 2)
 
 
 @pytest.mark.patches
 @on_loop
-async def test_the_second_snapshot_returns_after_a_request_for_space_expires(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_the_second_snapshot_returns_after_a_reservation_has_failed(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         runtime = runtime_of(node := nodes.by_name["a"])
         files = runtime.opened.files
         for key in (b"a", b"b"):
             await put(node, key)
             await runtime.snapshots.make()
-        monkeypatch.setattr(OsDisk, "free_bytes", lambda *_arguments: 1 << 36)
-        monkeypatch.setattr("kvstore.store.node.data.snapshots.SPACE_REQUEST_S", 20)
-        assert not runtime.snapshots.request_space(1 << 40)
-        await until_async(lambda: len(files.snapshots()) == 1)
-        await put(node, b"c")
-        await asyncio.sleep(10)
+        with pytest.raises(NoSpaceError):
+            await runtime.space.reserve("a test", 1 << 60)
         assert len(files.snapshots()) == 1
+        await put(node, b"c")
         await until_async(lambda: len(files.snapshots()) == 2, timeout_s=30)

@@ -1,0 +1,95 @@
+"""Finds keys, children and records in LMDB pages that are known to be intact.
+
+`pages` describes the format, and verifies pages that may not be.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+Tree = tuple[int, int]
+"""A database's number of levels, which is 0 if it is empty, and its root page."""
+
+_META: Final = struct.Struct("=30xH32xQ6xH32xQ8xQ")
+_unpack_tree: Final = struct.Struct("=6xH32xQ").unpack_from
+_unpack_node: Final = struct.Struct("=IHH").unpack_from
+_unpack_child: Final = struct.Struct("=I").unpack_from
+_unpack_number: Final = struct.Struct("=Q").unpack_from
+_NODE_BYTES: Final = 8
+_BIG_VALUE: Final = 1
+_LEAF: Final = 2
+
+
+class PageFormat:
+    """The page layout of one file."""
+
+    def __init__(self, major_version: int, page_bytes: int) -> None:
+        self.page_bytes: Final = page_bytes
+        self._header_bytes: Final = 24 if major_version else 16
+        self._base: Final = 24 if major_version else 0
+        """What offsets in a page count from."""
+        self._key_padding: Final = 1 if major_version else 0
+        self.meta_bytes: Final = self._header_bytes + _META.size
+        """The size of the part of a meta page that is used."""
+
+    def meta(self, page: bytes) -> tuple[int, Tree, Tree]:
+        """Returns a meta page's transaction, free list and main database."""
+        free_depth, free_root, depth, root, number = _META.unpack_from(page, self._header_bytes)
+        return number, (free_depth, free_root), (depth, root)
+
+    def search(
+        self, page: bytes, key: bytes, start: bytes, end: bytes | None
+    ) -> tuple[int, bytes, bytes | None]:
+        """Returns the child of a branch page on which `key` belongs, and that child's bounds.
+
+        The page's keys are at least `start` and less than `end`.
+        """
+        header, key_offset = self._header_bytes, self._base + _NODE_BYTES
+        first = header >> 1
+        words = memoryview(page).cast("H")
+        low: int = first
+        high: int = ((words[first - 2] + self._base) >> 1) - 1
+        while low < high:
+            middle = (low + high + 1) >> 1
+            at: int = words[middle] + key_offset
+            found = page[at : at + words[(at >> 1) - 1]]
+            if key < found:
+                high, end = middle - 1, found
+            else:
+                low, start = middle, found
+        return _unpack_child(page, words[low] + self._base)[0], start, end
+
+    def children(self, page: bytes) -> list[int]:
+        """Returns all pages to which a branch page points."""
+        body = page[self._base :]
+        return [_unpack_child(body, at)[0] for at in self._offsets(page)]
+
+    def tables(self, page: bytes) -> dict[bytes, Tree]:
+        """Returns the databases in a page of the main database, by their stored names."""
+        tables: dict[bytes, Tree] = {}
+        if page[self._header_bytes - 6] & _LEAF:
+            body = page[self._base :]
+            for at in self._offsets(page):
+                key_bytes: int = _unpack_node(body, at)[2]
+                end = at + _NODE_BYTES + key_bytes
+                tree = _unpack_tree(body, end + (key_bytes & self._key_padding))
+                tables[body[end - key_bytes : end]] = tree
+        return tables
+
+    def overflow_pages(self, page: bytes) -> list[int]:
+        """Returns the pages of the values that are too large for their leaf of the free list."""
+        pages: list[int] = []
+        body = page[self._base :]
+        for at in self._offsets(page):
+            size, flags, key_bytes = _unpack_node(body, at)
+            if flags & _BIG_VALUE:
+                (first,) = _unpack_number(body, at + _NODE_BYTES + key_bytes)
+                last = first + (self._header_bytes + size - 1) // self.page_bytes
+                pages += range(first, last + 1)
+        return pages
+
+    def _offsets(self, page: bytes) -> list[int]:
+        """Returns where the nodes of a branch or leaf page are, in key order."""
+        first, words = self._header_bytes >> 1, memoryview(page).cast("H")
+        return words[first : (words[first - 2] + self._base) >> 1].tolist()
