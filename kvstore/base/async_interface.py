@@ -13,7 +13,7 @@ from kvstore.base.network.listeners import (
 )
 from kvstore.base.network.name_lookups import connect, connect_async, resolve_async, try_addresses
 from kvstore.base.network.origins import OriginPolicy
-from kvstore.base.network.request_budget import SMALL_BYTES, BufferReservation, read_timeout_s
+from kvstore.base.network.read_timeout import read_timeout_s
 from kvstore.base.network.tls_contexts import member_context, new_context, web_context
 from kvstore.base.tasks import (
     TaskSet,
@@ -28,12 +28,10 @@ from kvstore.base.tasks import (
 __all__ = (
     "BACKLOG",
     "Backoff",
-    "BufferReservation",
     "ConnectionListener",
     "FairExecutor",
     "MakeProtocol",
     "OriginPolicy",
-    "SMALL_BYTES",
     "TaskSet",
     "cancel_and_wait",
     "connect",

@@ -13,25 +13,33 @@ deadlock.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Final
 
 from kvstore.errors import TOO_MANY_REQUESTS
 
 DEFAULT_LIMIT_BYTES: Final = 1536 * 1024**2
+MIN_LIMIT_BYTES: Final = 48 * 1024**2
 SMALL_BYTES: Final = 64 * 1024
 """What a request or a response may hold while its share is full."""
 WAITING_MAX: Final = 10_000
 """The number of reservations that may wait for one share."""
 
+CLIENT: Final[ContextVar[str]] = ContextVar("client", default="")
+"""The address of the HTTP client that the current task serves."""
+
 
 class Share:
     """The part of the account that is set aside for one kind of use."""
 
-    def __init__(self, name: str, divisor: int, exempt_bytes: int) -> None:
-        """The share is the account's limit over `divisor`. A holder of up to `exempt_bytes` is
-        always admitted."""
+    def __init__(
+        self, name: str, divisor: int, exempt_bytes: int, modest_divisor: int = 64
+    ) -> None:
+        """The share is the account's limit over `divisor`, and a modest holder has up to the share
+        over `modest_divisor`. A holder of up to `exempt_bytes` is always admitted."""
         self.name = name
         self._divisor = divisor
+        self._modest_divisor = modest_divisor
         self._exempt_bytes = exempt_bytes
         self.limit_bytes = 0
         self.large_limit_bytes = 0
@@ -40,6 +48,8 @@ class Share:
         """The size above which a reservation is large."""
         self.used_bytes = 0
         self.rejections = 0
+        self.evictions = 0
+        """The number of connections and streams that were closed to reclaim their memory."""
         self.grants = 0
         """The number of reservations that were granted after waiting."""
         self.waiting: dict[Reservation, tuple[int, Callable[[], None]]] = {}
@@ -50,12 +60,17 @@ class Share:
         """Derives the share's limits from the limit of the account."""
         self.limit_bytes = account_bytes // self._divisor
         self.large_limit_bytes = self.limit_bytes - self.limit_bytes // 8
-        self.modest_bytes = self.limit_bytes // 64
+        self.modest_bytes = self.limit_bytes // self._modest_divisor
 
     @property
     def is_full(self) -> bool:
         """Whether only exempt holders are admitted."""
         return self.used_bytes > self.limit_bytes
+
+    @property
+    def is_overdrawn(self) -> bool:
+        """Whether memory that could not be refused has taken the share well past its limit."""
+        return self.used_bytes > self.limit_bytes + self.limit_bytes // 8
 
     @property
     def is_contended(self) -> bool:
@@ -169,7 +184,7 @@ class MemoryAccount:
         """Results that are being built, and responses that have not left the member."""
         self.events = Share("events", 6, 0)
         """Events that are queued for watchers."""
-        self.state = Share("state", 6, 0)
+        self.state = Share("state", 6, 0, modest_divisor=1024)
         """What clients leave on the member until they disconnect, such as watchers and streams."""
         self.shares = [self.requests, self.responses, self.events, self.state]
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Any, Final
 
-from kvstore.base.memory import Reservation, Share
+from kvstore.base.memory import CLIENT, MEMORY, SMALL_BYTES, Reservation, Share
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 
 WAIT_S: Final = 30.0
@@ -21,6 +21,8 @@ _UNMEASURED_DIVISOR: Final = 4
 """A result is measured before it may take more than this fraction of the share."""
 _MEASURED_FACTOR: Final = 2
 """Measuring stops at this multiple of the largest result, so that a rejection is quick."""
+
+_BY_TASK: Final[dict[asyncio.Task[Any], Reservation]] = {}
 
 
 class ResultMeter:
@@ -52,6 +54,10 @@ class ResultMeter:
             )
         return not self.is_measuring
 
+    def keep(self, size: int) -> None:
+        """Sets the reservation to the `size` of the finished result, whose parts are gone."""
+        self.reservation.charge(size - self.reservation.size_bytes)
+
     async def wait(self) -> None:
         """Reserves what the read has measured, so that it can run again. Raises EtcdError."""
         largest = self.reservation.share.large_limit_bytes
@@ -73,6 +79,33 @@ class ResultMeter:
 
     def _too_large(self) -> EtcdError:
         return too_large(self.reservation.share, self._peak_bytes)
+
+
+def task_reservation(client: str = "") -> Reservation:
+    """Returns the reservation for the response that the current task produces.
+
+    It is released when the task ends, by which time the transport has charged the response. A task
+    has one result at a time, so an earlier one is released now.
+    """
+    task = asyncio.current_task()
+    assert task is not None, "called outside a task"
+    reservation = _BY_TASK.get(task)
+    if reservation is None:
+        reservation = _BY_TASK[task] = Reservation(MEMORY.responses, client or CLIENT.get())
+        task.add_done_callback(_release_later)
+    reservation.release()
+    return reservation
+
+
+def has_task_reservation() -> bool:
+    """Returns whether the current task holds memory, and so must not wait for more."""
+    task = asyncio.current_task()
+    return task is not None and task in _BY_TASK and _BY_TASK[task].size_bytes > 0
+
+
+def _release_later(task: asyncio.Task[Any]) -> None:
+    """Lets the task's other callbacks, one of which may send the response, run first."""
+    task.get_loop().call_soon(_BY_TASK.pop(task).release)
 
 
 async def reserve(reservation: Reservation, size: int) -> None:
@@ -101,6 +134,20 @@ async def reserve(reservation: Reservation, size: int) -> None:
     except BaseException:
         reservation.release()
         raise
+
+
+async def reserve_estimate(reservation: Reservation, size: int) -> None:
+    """Like `reserve`, for a result that is derived from data in the member's memory.
+
+    Such a result is never too large. The estimate only limits how many are built at once.
+    """
+    await reserve(reservation, min(size, reservation.share.large_limit_bytes // 2))
+
+
+async def reserve_for_task(size: int, client: str = "") -> None:
+    """Reserves an estimate of the response that the current task is about to build."""
+    if size > SMALL_BYTES:
+        await reserve_estimate(task_reservation(client), size)
 
 
 def too_large(share: Share, size: int) -> EtcdError:

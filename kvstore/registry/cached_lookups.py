@@ -60,5 +60,7 @@ class CachedLookups:
             return (result.revision, data), len(data)
 
         key, revision = (self, service, _fields_of(selection)), catalog.revision
-        cached = self._cache.get(key) or await self._cache.load(key, (service,), build)
+        cached = self._cache.get(key) or await self._cache.load(
+            key, (service,), build, catalog.size_of(service)
+        )
         return Serialized(max(revision, cached[0]), cached[1], self._cache.validator(key, cached))

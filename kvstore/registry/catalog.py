@@ -126,6 +126,16 @@ class Catalog:
         """A live view of every service that has an instance, by name."""
         return self._content.services
 
+    @property
+    def size_bytes(self) -> int:
+        """The total size of the values of all instances."""
+        return self._content.size_bytes
+
+    def size_of(self, name: ServiceName) -> int:
+        """Returns the total size of the values of a service's instances."""
+        service = self.services.get(name)
+        return 0 if service is None else service.size_bytes
+
     def service(self, name: ServiceName) -> Service | None:
         """Returns a service, or None if it has no instances."""
         return self._content.services.get(name)
@@ -408,6 +418,8 @@ class _Content:
         self.floor = 0
         """No service without instances has changed after this revision."""
         self.services: dict[ServiceName, Service] = {}
+        self.size_bytes = 0
+        """The total size of the instances' values."""
         self.by_namespace: dict[str, list[ServiceName]] = {}
         self.count = 0
         self.by_lease: dict[int, CatalogEntry] = {}
@@ -480,6 +492,9 @@ class _Content:
             after = CatalogEntry(name, value, revision, kv.lease, kv.create_revision)
             service.entries[name.id] = after
             self.count += before is None
+        growth = (len(after.value) if after else 0) - (len(before.value) if before else 0)
+        service.size_bytes += growth
+        self.size_bytes += growth
         self._index(before, after)
         service.revision = max(service.revision, revision)
         if not service.entries:

@@ -150,7 +150,7 @@ class CatalogEntry:
 class Service:
     """A service in the catalog. Readers must not modify it."""
 
-    __slots__ = ("entries", "name", "revision", "summary")
+    __slots__ = ("entries", "name", "revision", "size_bytes", "summary")
 
     def __init__(self, name: ServiceName, revision: int = 0) -> None:
         self.name = name
@@ -158,6 +158,8 @@ class Service:
         """The revision of the service's last change."""
         self.entries: dict[str, CatalogEntry] = {}
         """Entries by instance ID."""
+        self.size_bytes = 0
+        """The total size of their values."""
         self.summary: Any = None
         """The row that `lookups.summarize` has cached since the last write."""
 

@@ -31,7 +31,8 @@ from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.registry.catalog_entries import CatalogEntry, Delta, recorded_reason
 from kvstore.registry.health.secrets import encrypt_checks
-from kvstore.registry.limits import CLOCK_STEP_S, HISTORY_SLICE_RECORDS
+from kvstore.registry.limits import CLOCK_STEP_S, HISTORY_SLICE_RECORDS, RESPONSE_COPIES
+from kvstore.store.node.reads.metered import read_metered
 from kvstore.store.statemachine import DELETE, Job, JournalRecord, StateView
 from kvstore.store.statemachine.incarnation import is_lost
 from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS
@@ -196,11 +197,14 @@ class History:
                 if is_lost(view.lost_revisions, bound - 1):
                     _check_not_lost(view, bound)
             found: list[JournalRecord] = []
+            count = 0
             records = yield from self._records(view, of, revision, until, newest_first)
             for at, record in enumerate(records, 1):
                 if record is not None and _instance_name(record.key) is not None:
-                    found.append(record)
-                if len(found) == limit:
+                    count += 1
+                    if view.may_keep(len(record.value)):
+                        found.append(record)
+                if count == limit:
                     break
                 if at % HISTORY_SLICE_RECORDS == 0:
                     yield
@@ -212,7 +216,9 @@ class History:
                     yield
             return events
 
-        return await self._node.kv.read_async(reading, linearizable=False)
+        return await read_metered(
+            self._node.kv, reading, copies=RESPONSE_COPIES, linearizable=False
+        )
 
     async def removals(self, of: HistoryScope, after: int, until: int) -> Removals:
         """Returns the removals up to revision `until` of the instances that existed at revision
@@ -335,6 +341,10 @@ class History:
                 values = yield from _from_journal(view, self._index, service, at)
             else:
                 values = yield from _from_store(view, service, at)
+            if at < view.compact_revision and not view.may_keep(
+                sum(map(len, filter(None, values.values())))
+            ):
+                values = {}
             newest = next(view.journal(0, at + 1, newest_first=True), None)
             instances = [
                 _past_instance(key, value and _without_secrets(view, key, value))
@@ -342,7 +352,9 @@ class History:
             ]
             return PastService(at, newest.time_ms if newest is not None else 0, instances)
 
-        return await self._node.kv.read_async(reading, linearizable=False)
+        return await read_metered(
+            self._node.kv, reading, copies=RESPONSE_COPIES, linearizable=False
+        )
 
     def _required_revision(self, view: StateView, time_ms: int) -> int:
         """Like `revision_at`, but raises if the history cannot tell."""

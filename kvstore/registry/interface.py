@@ -18,10 +18,15 @@ from kvstore.registry.health.reserve import GROWTH_BYTES_MAX, put_in_reserve
 from kvstore.registry.health.secrets import decrypt_checks, encrypt_checks
 from kvstore.registry.history import HistoryEvent
 from kvstore.registry.lifecycle import CRITICAL_TOO_LONG, after_override, after_report, deregistered
-from kvstore.registry.limits import WRITE_BATCH_ITEMS
+from kvstore.registry.limits import RESPONSE_COPIES, WRITE_BATCH_ITEMS
 from kvstore.registry.lookups import LookupResult
 from kvstore.registry.ownership import with_token
-from kvstore.registry.response_cache import ANY_SERVICE, ANY_UNREPORTED, CacheSection
+from kvstore.registry.response_cache import (
+    ANY_SERVICE,
+    ANY_UNREPORTED,
+    CacheSection,
+    within_account,
+)
 from kvstore.registry.selection import EVERYTHING, HEALTHY, Selection
 from kvstore.registry.service import RegistryService, address_and_ports
 from kvstore.registry.watch.subscribers import AckTracker
@@ -76,4 +81,6 @@ __all__ = (
     "permit_key",
     "put_in_reserve",
     "with_token",
+    "RESPONSE_COPIES",
+    "within_account",
 )

@@ -15,6 +15,9 @@ CACHE_ENTRY_BYTES: Final = 500
 CACHE_DEPENDENCY_BYTES: Final = 300
 """Estimated bookkeeping memory for each cached value, and for each of its dependencies."""
 
+RESPONSE_COPIES: Final = 6
+"""Estimated memory for building a response, as a multiple of the size of the stored instances."""
+
 TEMPLATES_MAX: Final = 1_024
 TEMPLATE_BYTES_MAX: Final = 2 * 1024
 """Maximum number of cached instance templates, and maximum size of a value that can use one."""

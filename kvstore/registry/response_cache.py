@@ -29,6 +29,8 @@ from collections.abc import Awaitable, Callable, Generator, Hashable, Sequence
 from sys import getsizeof
 from typing import Any, Final, cast
 
+from kvstore.base.memory import CLIENT, MEMORY, SMALL_BYTES, Reservation
+from kvstore.base.result_meter import reserve_estimate
 from kvstore.base.tasks import shielded
 from kvstore.registry.limits import (
     CACHE_BYTES_MAX,
@@ -37,6 +39,7 @@ from kvstore.registry.limits import (
     CACHE_REMOVALS_INLINE,
     CACHE_REMOVALS_PER_ITERATION,
     CACHE_VALUE_SHARE,
+    RESPONSE_COPIES,
 )
 
 ANY_SERVICE: Final = "any service"
@@ -52,6 +55,16 @@ def _size_of(key: object) -> int:
     if isinstance(key, (tuple, frozenset)):
         size += sum(map(_size_of, key))
     return size
+
+
+async def within_account[T](build: Callable[[], Awaitable[T]], source_bytes: int) -> T:
+    """Builds a response from stored instances of this size, once the member has memory for it."""
+    size = RESPONSE_COPIES * source_bytes
+    if size <= SMALL_BYTES:
+        return await build()
+    with Reservation(MEMORY.responses, CLIENT.get()) as reservation:
+        await reserve_estimate(reservation, size)
+        return await build()
 
 
 class _Started:
@@ -217,11 +230,14 @@ class CacheSection[V]:
         key: Hashable,
         depends_on: Sequence[Hashable],
         build: Callable[[], Awaitable[tuple[V, int]]],
+        source_bytes: int = 0,
     ) -> V:
         """Returns the current value, calling `build` for the value and its size if there is none.
 
         Concurrent callers share one build. If a dependency changes during the build, they get its
         result, but later callers do not. A build that waits continues in a new task.
+
+        `source_bytes` is passed to `within_account`. It must be 0 for a part of another build.
         """
         value = self.get(key)
         if value is not None:
@@ -230,7 +246,7 @@ class CacheSection[V]:
         if entry is None or self._cache._is_stale(entry):
             self.misses += 1
             entry = _Entry(self, key, depends_on)
-            steps = build().__await__()
+            steps = within_account(build, source_bytes).__await__()
             try:
                 rest = _Started(steps, next(steps))
             except StopIteration as finished:  # most builds never wait, and need no task

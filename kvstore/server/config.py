@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from kvstore.base.extension import installed
+from kvstore.base.memory import MIN_LIMIT_BYTES
 from kvstore.base.network.origins import OriginPolicy
 from kvstore.base.network.peer_policy import PeerPolicy, describe_unprotected
 from kvstore.base.parsing.go_values import (
@@ -80,6 +81,7 @@ class ServerConfig:
     extensive_metrics: bool
     """Whether gRPC latency histograms are exported."""
     slow_request_s: float
+    client_memory_bytes: int
     grpc: GrpcConfig
     dns: DnsConfig
     datacenter: str
@@ -184,6 +186,7 @@ def build_config(settings: Settings) -> ServerConfig:
         secrets_key_file=settings.text("secrets-key-file"),
         log=_log_config(settings),
         origin_policy=_origin_policy(settings, node, notes),
+        client_memory_bytes=_number(settings, "max-client-memory-bytes", MIN_LIMIT_BYTES),
         http_writes=settings.flag("http-writes"),
         client_tls=client_tls,
         peer_tls=peer_tls,

@@ -22,6 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from kvstore import __version__
+from kvstore.base.memory import MEMORY
 from kvstore.base.metrics import Metrics
 from kvstore.base.versions import PROTOCOL_VERSION, build, build_id
 from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
@@ -164,6 +165,7 @@ class _Server:
         # Detect configuration errors before the data directory is touched.
         _log_startup(config)
         check_file_limit()
+        MEMORY.set_limit(config.client_memory_bytes)
         # Imports leave no garbage, and scanning their objects would take 20 ms.
         gc.freeze()
         startup.check_ports(config)

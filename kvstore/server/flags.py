@@ -12,6 +12,7 @@ from types import MappingProxyType
 
 from kvstore.base.extension import installed
 from kvstore.base.flag import Flag, FlagSupport, FlagType, ignored, implemented, unsupported
+from kvstore.base.memory import DEFAULT_LIMIT_BYTES
 from kvstore.server.feature_gates import gate_flag_table
 
 TEXT, BOOL, INT = FlagType.TEXT, FlagType.BOOL, FlagType.INT
@@ -138,6 +139,13 @@ _MEMBER = (
     ),
     implemented("max-txn-ops", INT, "128", "Maximum number of operations in a transaction."),
     implemented("max-request-bytes", INT, "1572864", "Maximum size of a client request in bytes."),
+    implemented(
+        "max-client-memory-bytes",
+        INT,
+        str(DEFAULT_LIMIT_BYTES),
+        "Maximum memory in bytes for the requests, responses, watch events and watchers of all "
+        "clients.",
+    ),
     implemented(
         "max-concurrent-streams",
         INT,

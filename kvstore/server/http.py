@@ -116,6 +116,7 @@ class HttpServers:
         from kvstore.frontends.http.app import make_app
         from kvstore.frontends.http.collectors import (
             HealthCollector,
+            MemoryCollector,
             NodeCollector,
             OsCollector,
             PortsCollector,
@@ -130,6 +131,7 @@ class HttpServers:
             HealthCollector(metrics),
             OsCollector(),
             PortsCollector(),
+            MemoryCollector(),
         ):
             metrics.registry.register(collector)
         request_s = 5.0 + 2 * config.node.election_ms / 1000

@@ -24,7 +24,7 @@ import h2.events
 import h2.settings
 import pytest
 
-from kvstore.frontends.http.flow_control import BYTES_MAX
+from kvstore.base.memory import MEMORY
 from tests.support.certificates import CertificateAuthority
 from tests.support.ports import free_ports
 from tests.support.servers import Server, make_cluster
@@ -33,6 +33,8 @@ from tests.support.time_limits import until, within_s
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 
+BYTES_MAX = MEMORY.responses.limit_bytes // 3
+"""The unread responses above which connections are closed at their deadline."""
 OK = b"HTTP/1.1 200 OK\r\n"
 
 

@@ -17,6 +17,7 @@ from random import getrandbits
 from typing import Any, Final
 from uuid import UUID
 
+from kvstore.base.result_meter import task_reservation
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer, is_record_visible
 from kvstore.extensions.consul.catalog.lookups import serialize
@@ -25,7 +26,7 @@ from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.extensions.consul.kv.watches import KeyWatches, RevisionedResult
 from kvstore.extensions.consul.model.keys import EVENTS, prefix_end
-from kvstore.extensions.consul.storage import Leases, read_ranges, write
+from kvstore.extensions.consul.storage import Leases, read_listing, read_ranges, write
 from kvstore.frontends.grpc.interface import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import ServerContext
@@ -77,24 +78,22 @@ class EventEndpoints:
         deadline = loop.time() + req.wait_s
         min_revision = await self._watches.min_revision(req)
         while True:
-            build, permissions = partial(self._read, req), req.permissions
+            build = partial(self._read, req)
             revision, result = await self._watches.shared_result(
                 req, _ALL_EVENTS, build, min_revision
             )
             left_s = deadline - loop.time()
             if result.index != req.index or left_s <= 0:
                 return result
-            changed = await self._watches.wait_for_change(revision, _ALL_EVENTS, left_s)
-            if not changed:
-                min_revision = await self._watches.confirm_timeout(req)
-                changed = await self._watches.wait_for_change(revision, _ALL_EVENTS, 0)
+            del result  # a blocked query holds no memory, and reads again after its timeout
+            task_reservation().release()
+            if not await self._watches.wait_for_change(revision, _ALL_EVENTS, left_s):
+                deadline, min_revision = 0.0, await self._watches.confirm_timeout(req)
             await req.authenticate(self._authenticator)
-            if not changed and req.permissions is permissions:
-                return result
 
     async def _read(self, req: ConsulRequest) -> RevisionedResult:
         name = req.text("name")
-        revision, (result,) = await read_ranges(self._node, [_oldest_first()], stale=True)
+        revision, result = await read_listing(self._node, _oldest_first())
         events = []
         permissions = self._authenticator.permissions()
         async for kv in time_sliced(result.kvs):

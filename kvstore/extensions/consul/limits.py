@@ -83,9 +83,13 @@ INDEX_LISTED_KEYS_MAX: Final = 32_768
 """The most keys that a request takes from the index, which it does without yielding."""
 PAGE_BYTES: Final = 64 * 1024
 """Page size for prefix reads."""
-PREFIX_READS_BYTES_MAX: Final = 128 * 1024 * 1024
-"""Maximum total size of concurrent prefix reads. Building the responses takes several times as much
-memory."""
+RESULT_COPIES: Final = 3
+"""The memory for a JSON list, as a multiple of the stored size: its parts, and their join."""
+ENTRY_BYTES: Final = 200
+LISTED_KEY_BYTES: Final = 64
+"""What each key adds to that size, with and without its value."""
+SUMMARY_DIVISOR: Final = 16
+"""A list of services, nodes or failing checks is about this many times smaller than the catalog."""
 SHARED_RESPONSE_TTL_S: Final = 1.0
 """How long the response to a blocking query is cached for identical requests."""
 SCOPE_IDLE_S: Final = 60.0

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
+from kvstore.base.result_meter import ResultMeter, task_reservation
 from kvstore.errors import LEASE_NOT_FOUND, PROPOSAL_DROPPED, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.flags import ConsulSettings
@@ -35,8 +36,8 @@ from kvstore.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvstore.registry.interface import PRINCIPAL, not_written, permit_key
-from kvstore.store.node.interface import Node, ReadResult, awaited
-from kvstore.store.statemachine import ApplyResult, CommandKind, UserPermissions
+from kvstore.store.node.interface import Node, ReadResult, awaited, read_metered
+from kvstore.store.statemachine import ApplyResult, CommandKind, Job, StateView, UserPermissions
 
 # ---- keys ----------------------------------------------------------------------------------------
 
@@ -96,15 +97,34 @@ async def keep_note(context: ServerContext, current: KeyValue, txn: TxnRequest) 
             txn.success.add(request_put=PutRequest(key=NOTES + name, value=text, ignore_lease=True))
 
 
+async def read_listing(node: Node, request: RangeRequest) -> tuple[int, RangeResponse]:
+    """Returns the revision and a local range, with memory reserved for listing it as JSON."""
+
+    def reading(view: StateView) -> Job[tuple[int, list[bytes]]]:
+        result = yield from view.range(request)
+        view.may_keep(limits.ENTRY_BYTES * result.returned)
+        return view.revision, result.chunks
+
+    copies = 2 * limits.RESULT_COPIES  # the decoded range stays in memory
+    revision, chunks = await read_metered(node.kv, reading, copies=copies, linearizable=False)
+    return revision, RangeResponse.FromString(b"".join(chunks))
+
+
+def result_meter() -> ResultMeter:
+    """Returns the meter for the stored data that the current request lists as JSON."""
+    return ResultMeter(task_reservation(), limits.RESULT_COPIES)
+
+
 async def read_pages(
     node: Node,
     prefix: bytes,
-    charge: Callable[[int], None] = lambda _size: None,
+    meter: ResultMeter | None = None,
     *,
     revision: int = 0,
     keys_only: bool = False,
 ) -> AsyncIterator[tuple[int, Any]]:
-    """Yields the local key-value pairs with a prefix in pages, all at the same revision."""
+    """Yields the local key-value pairs with a prefix in pages, all at the same revision. The
+    pages that `meter` only measures are left out."""
     request = RangeRequest(
         key=prefix,
         range_end=prefix_end(prefix),
@@ -113,8 +133,10 @@ async def read_pages(
         keys_only=keys_only,
     )
     async for at, body, _ in node.kv.range_chunks(request, limits.PAGE_BYTES):
-        charge(len(body))
-        yield at, RangeResponse.FromString(body).kvs
+        kvs = RangeResponse.FromString(body).kvs
+        overhead = limits.LISTED_KEY_BYTES if keys_only else limits.ENTRY_BYTES
+        if meter is None or meter.add(len(body) + overhead * len(kvs)):
+            yield at, kvs
 
 
 def unchanged_since(revision: int, start: bytes, end: bytes) -> Compare:

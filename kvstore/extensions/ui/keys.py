@@ -25,6 +25,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.registry.interface import PRINCIPAL
+from kvstore.store.node.interface import read_metered
 from kvstore.store.statemachine import UserPermissions, prefix_end
 
 _KV: Final = "/etcdserverpb.KV/"
@@ -150,8 +151,11 @@ class KeyHandlers(HandlerGroup):
     async def _list_level(
         self, span: tuple[bytes, bytes | None], cut: int, delimiter: bytes, limit: int
     ) -> Any:
-        return await self._node.kv.read_async(
-            lambda view: view.list_level(span, cut, delimiter, limit), linearizable=False
+        return await read_metered(
+            self._node.kv,
+            lambda view: view.list_level(span, cut, delimiter, limit),
+            copies=limits.LISTED_KEY_COPIES,
+            linearizable=False,
         )
 
     # ---- writing ---------------------------------------------------------------------------

@@ -24,6 +24,8 @@ INSTANCES_MAX: Final = 10_000
 KEYS_DEFAULT: Final = 500
 KEYS_MAX: Final = 10_000
 """Default and maximum number of keys and folders per response."""
+LISTED_KEY_COPIES: Final = 10
+"""The memory for listing a key, as a multiple of its size. It is shown twice, and then joined."""
 VERSIONS_MAX: Final = 100
 VERSIONS_BYTES_MAX: Final = 1024**2
 """Maximum number and total size of a key's versions per response."""

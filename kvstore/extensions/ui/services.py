@@ -8,6 +8,7 @@ from typing import Any
 from aiohttp import web
 
 from kvstore.base.parsing.go_values import BadValueError, parse_timestamp
+from kvstore.base.result_meter import reserve_for_task
 from kvstore.extensions.ui import limits, representations
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, permit, reject
 from kvstore.extensions.ui.response import TEXT_HEADERS, json_list, json_text, respond, respond_json
@@ -17,6 +18,7 @@ from kvstore.model.interface import InstanceName, ServiceName, format_time
 from kvstore.registry.interface import (
     EVERYTHING,
     HEALTHY,
+    RESPONSE_COPIES,
     CachedLookups,
     CatalogEntry,
     ExplainContext,
@@ -69,6 +71,7 @@ class ServiceHandlers(HandlerGroup):
         """GET /services/{service}"""
         name = req.service()
         permit(self._authenticator, name)
+        await reserve_for_task(RESPONSE_COPIES * self._registry.catalog.size_of(name))
         result = await self._registry.instances(name, EVERYTHING)
         line = await self._service_list.row(name)
         permit(self._authenticator, name)
@@ -119,6 +122,7 @@ class ServiceHandlers(HandlerGroup):
             offer(req.request, found.is_current)
             return web.Response(body=found.data, headers=TEXT_HEADERS)
         found = await self._as_json.get(name, selection)
+        await reserve_for_task(len(found.data))
         permit(self._authenticator, name)
         catalog, revision, is_current = self._registry.catalog, found.revision, found.is_current
         offer(req.request, lambda: catalog.revision == revision and is_current())

@@ -12,8 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvstore.base.async_interface import SMALL_BYTES, cancel_and_wait, load
+from kvstore.base.async_interface import cancel_and_wait, load
 from kvstore.base.extension import prefix_flags
+from kvstore.base.memory import SMALL_BYTES
 from kvstore.base.parsing.text_files import read_text
 from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS, ZooKeeperSettings
 from kvstore.extensions.zookeeper.identities import jaas_users

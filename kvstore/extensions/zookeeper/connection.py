@@ -8,7 +8,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from time import monotonic
 from typing import Any, Final, Protocol, cast
 
-from kvstore.base.async_interface import SMALL_BYTES, BufferReservation, read_timeout_s
+from kvstore.base.async_interface import read_timeout_s
+from kvstore.base.memory import MEMORY, SMALL_BYTES, Reservation
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.zookeeper import auditing
 from kvstore.extensions.zookeeper.access import AccessPolicy, ConnectionAccess
@@ -31,6 +32,7 @@ _RESUMED_CREDENTIALS_GAP_S: Final = 0.1
 """The same for a resumed session, which is not renewed until the login."""
 _FLUSH_BYTES: Final = 64 * 1024
 _FRAMES_PER_SLICE: Final = 512
+_STALLED_S: Final = 10.0
 _BYTES_PER_SLICE: Final = 64 * 1024
 
 
@@ -70,7 +72,11 @@ class Connection(asyncio.Protocol):
         self._input = bytearray()
         self._decoder: RequestDecoder | None = None
         """The state of the first frame in `_input`, if it is partly decoded."""
-        self._reservation = BufferReservation()
+        self._reservation = Reservation(MEMORY.requests)
+        self._unsent = Reservation(MEMORY.responses)
+        """The large writes in the transport's buffer."""
+        self._unread: tuple[int, float] = (0, 0.0)
+        """The size of that buffer at the last check, and since when it has had that size."""
         self._output: list[bytes] = []
         self._output_bytes = 0
         self._closed = False
@@ -100,6 +106,7 @@ class Connection(asyncio.Protocol):
         name = transport.get_extra_info("peername")
         if isinstance(name, tuple):
             self.address, self.port = str(name[0]).removeprefix("::ffff:"), name[1]
+        self._reservation.client = self._unsent.client = self.address
         if transport.get_extra_info("peercert"):  # Empty unless it has been verified.
             try:
                 certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
@@ -123,6 +130,7 @@ class Connection(asyncio.Protocol):
         self._decoder = None
         self._output.clear()
         self._reservation.release()
+        self._unsent.release()
         if self._task is not None:
             self._task.cancel()
         if self._login_timer is not None:
@@ -145,6 +153,7 @@ class Connection(asyncio.Protocol):
             self._session.pause_writing()
 
     def resume_writing(self) -> None:
+        self._unsent.release()
         if self._session is not None:
             self._session.resume_writing()
 
@@ -172,10 +181,10 @@ class Connection(asyncio.Protocol):
             self._charge()
 
     def _charge(self) -> None:
-        """Charges all that this connection buffers to the budget that the listeners share."""
+        """Charges the requests that this connection buffers to the member's account."""
         if self._closed:
             return
-        size = len(self._input) + self._transport.get_write_buffer_size()
+        size = len(self._input)
         if self._session is not None:
             size += self._session.queued_bytes
         try:
@@ -292,6 +301,7 @@ class Connection(asyncio.Protocol):
     def check_limits(self, now: float) -> None:
         """Closes the connection if the client is too slow. The session handles idle clients."""
         self._charge()
+        self._check_unread(now)
         established = self._session is not None and self.may_read
         working = self._task is not None and not self._task.done()
         if (self._closed or not (established or working)) and now > self._handshake_deadline:
@@ -302,6 +312,18 @@ class Connection(asyncio.Protocol):
             self._drop("timeout")
         if now - self._credentials_at > _CREDENTIALS_GAP_S:
             self._start_login()  # For a client that has sent nothing after its credentials.
+
+    def _check_unread(self, now: float) -> None:
+        """Closes the connection if the client has stopped reading, and others lack that memory."""
+        size = self._transport.get_write_buffer_size() if self._unsent.size_bytes else 0
+        if not size or size != self._unread[0]:
+            self._unread = size, now
+        elif now - self._unread[1] > _STALLED_S and self._unsent.share.is_contended:
+            self._evict()
+
+    def _evict(self) -> None:
+        self._unsent.share.evictions += 1
+        self._drop("overload", "the member's memory for responses is full")
 
     # ---- sending -------------------------------------------------------------------------
 
@@ -327,7 +349,12 @@ class Connection(asyncio.Protocol):
         self._output, self._output_bytes = [], 0
         self.sent += len(output)
         self._metrics.sent += len(output)
-        self._transport.write(b"".join(output))
+        data = b"".join(output)
+        self._transport.write(data)
+        if self._transport.get_write_buffer_size() > SMALL_BYTES:
+            self._unsent.charge(len(data))
+            if self._unsent.share.is_overdrawn:
+                self._evict()
 
     def close(self) -> None:
         """Closes the connection after the queued frames have been sent."""

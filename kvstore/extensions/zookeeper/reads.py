@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
+from kvstore.base.memory import MEMORY, SMALL_BYTES
 from kvstore.extensions.zookeeper import jute, messages
 from kvstore.extensions.zookeeper.pipeline import Client
 from kvstore.extensions.zookeeper.watches import CHILDREN, DATA, KINDS, PERSISTENT, RECURSIVE
@@ -29,7 +30,7 @@ _SHORT_READ_SLICES: Final = 2
 
 
 class LongReadError(Exception):
-    """A getChildren takes too long to run without yielding, and must use `list_children`."""
+    """A getChildren needs too much time or memory to run at once, and must use `list_children`."""
 
 
 class Reader(Protocol):
@@ -79,10 +80,11 @@ def _get_children(reader: Reader, tree: TreeView, request: messages.GetChildren)
         for _ in range(_SHORT_READ_SLICES):
             next(job)
     except StopIteration as finished:
-        if request.watch:
-            reader.watch(request.path, CHILDREN)
         body: bytes = finished.value
-        return body
+        if len(body) <= SMALL_BYTES or MEMORY.responses.admits(0, len(body)):
+            if request.watch:
+                reader.watch(request.path, CHILDREN)
+            return body
     raise LongReadError
 
 
@@ -123,7 +125,8 @@ def _multi_read(reader: Reader, tree: TreeView, request: messages.MultiRead) -> 
             code = int(error.code)
         if code == Code.NO_AUTH and (audit := reader.client.audit) is not None:
             audit(read, code, tree.revision, (), 0)
-        results.append(jute.multi_read_result(read, code, body))
+        if tree.may_keep(len(body)):
+            results.append(jute.multi_read_result(read, code, body))
         size += len(body)
         if size > MAX_MULTI_READ_BYTES:
             raise ZnodeError(Code.MARSHALLING_ERROR)

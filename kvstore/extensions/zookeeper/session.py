@@ -27,6 +27,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol
 
+from kvstore.base.memory import MEMORY
 from kvstore.errors import (
     DISK_SPACE_LOW,
     NO_SPACE,
@@ -94,11 +95,12 @@ from kvstore.store.statemachine.znodes import (
 MAX_STEP_REQUESTS: Final = 256
 MAX_STEP_BYTES: Final = 128 * 1024
 """The limit for the writes that share an entry. A larger write has an entry of its own."""
-MAX_WATCH_BYTES: Final = 128 * 1024 * 1024
 MAX_IDENTITIES: Final = 32
 MAX_CREDENTIAL_BYTES: Final = 4096
 _SLICE_PATHS: Final = 64
 _SLICE_OPERATIONS: Final = 512
+_RESULT_COPIES: Final = 3
+"""A long read collects its result, joins it, and copies it into a frame."""
 _PASSWORD_BYTES: Final = 16
 _RENEWAL_DELAY_S: Final = 0.5
 """The time that a request may take to renew the lease, by which the TTL exceeds the timeout."""
@@ -247,10 +249,12 @@ class Session(Pipeline):
 
     def watch(self, path: str, mode: int) -> None:
         """Adds a watch."""
-        if self._host.watches.size_bytes(self) >= MAX_WATCH_BYTES:
-            self.close(f"its watches exceed {MAX_WATCH_BYTES} bytes", logging.WARNING)
-        elif not self.closed:
-            self._host.watches.add(self, path, mode)
+        if not (self.closed or self._host.watches.add(self, path, mode, self.client.address)):
+            self.close(
+                f"too many watches on this member (limit {MEMORY.state.limit_bytes} bytes); remove "
+                "unused ones, or raise --max-client-memory-bytes",
+                logging.WARNING,
+            )
 
     def unwatch(self, path: str, modes: int, remove: bool) -> bool:
         """Returns whether there is a watch with one of `modes`, and with `remove` removes it."""
@@ -570,7 +574,7 @@ class Session(Pipeline):
             return 0, result, view.revision
 
         self._ordering = self._scanning = True
-        code, body, zxid = await self._tree.scan(job)
+        code, body, zxid = await self._tree.scan(job, copies=_RESULT_COPIES)
 
         def set_watch() -> None:
             if type(request) is GetChildren and request.watch and not (code or self.closed):

@@ -16,7 +16,7 @@ from typing import Final
 
 from kvstore.base.async_interface import TaskSet, cancel_and_wait
 from kvstore.errors import NO_SPACE, EtcdError, detach
-from kvstore.store.node.interface import Node
+from kvstore.store.node.interface import Node, read_metered
 from kvstore.store.statemachine import (
     MEMBER,
     ZOOKEEPER,
@@ -149,8 +149,11 @@ class Tree:
 
         return await self.scan(job, linearizable=linearizable)
 
-    async def scan[T](self, job: Callable[[TreeView], Job[T]], *, linearizable: bool = False) -> T:
-        """Like `read`, for a long read that yields between slices."""
+    async def scan[T](
+        self, job: Callable[[TreeView], Job[T]], *, linearizable: bool = False, copies: int = 0
+    ) -> T:
+        """Like `read`, for a long read that yields between slices. A read for a client passes
+        `copies`; see `read_metered`."""
 
         def guarded(view: StateView) -> Job[tuple[T] | Exception]:
             # Any other exception than EtcdError would stop the member.
@@ -159,7 +162,11 @@ class Tree:
             except Exception as error:
                 return error
 
-        result = await self.node.kv.read_async(guarded, linearizable=linearizable)
+        kv = self.node.kv
+        if copies:
+            result = await read_metered(kv, guarded, copies=copies, linearizable=linearizable)
+        else:
+            result = await kv.read_async(guarded, linearizable=linearizable)
         if isinstance(result, Exception):
             raise result
         return result[0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from typing import Final
 
+from kvstore.base.memory import MEMORY, Reservation
 from kvstore.store.statemachine import Job
 from kvstore.store.statemachine.znodes import EventType, parent_of
 
@@ -31,7 +32,7 @@ _TRIGGERED: Final = {
 }
 _ONE_SHOT: Final = CHILDREN | DATA
 _SLICE_WATCHES: Final = 2048
-_WATCH_OVERHEAD_BYTES: Final = 200
+_WATCH_OVERHEAD_BYTES: Final = 300
 """The approximate memory that a watch uses in addition to its path."""
 
 
@@ -43,28 +44,31 @@ class WatchTable[W: Hashable]:
         """The number of (watcher, path) pairs."""
         self._by_path: dict[str, dict[W, int]] = {}
         self._by_watcher: dict[W, set[str]] = {}
-        self._sizes: dict[W, int] = {}
+        self._reservations: dict[W, Reservation] = {}
         self._recursive = 0
-
-    def size_bytes(self, watcher: W) -> int:
-        """Returns the approximate memory that a watcher's watches use."""
-        return self._sizes.get(watcher, 0)
 
     def modes(self, watcher: W, path: str) -> int:
         """Returns the modes in which a watcher watches a path."""
         watchers = self._by_path.get(path)
         return watchers.get(watcher, 0) if watchers else 0
 
-    def add(self, watcher: W, path: str, mode: int) -> None:
-        """Adds a watch. Idempotent."""
-        watchers = self._by_path.setdefault(path, {})
-        before = watchers.get(watcher, 0)
-        watchers[watcher] = before | mode
+    def add(self, watcher: W, path: str, mode: int, client: str = "") -> bool:
+        """Adds a watch for a client's address. Returns False if the member has no memory for it.
+        Idempotent."""
+        before = self.modes(watcher, path)
+        if not before:
+            reservation = self._reservations.get(watcher)
+            if reservation is None:
+                reservation = self._reservations[watcher] = Reservation(MEMORY.state, client)
+            if not reservation.try_grow(len(path) + _WATCH_OVERHEAD_BYTES):
+                reservation.share.rejections += 1
+                return False
+        self._by_path.setdefault(path, {})[watcher] = before | mode
         self._recursive += bool(mode & ~before & RECURSIVE)
         if not before:
             self.count += 1
             self._by_watcher.setdefault(watcher, set()).add(path)
-            self._sizes[watcher] = self.size_bytes(watcher) + len(path) + _WATCH_OVERHEAD_BYTES
+        return True
 
     def remove(self, watcher: W, path: str, modes: int) -> None:
         """Removes those of a watcher's watches on a path that have one of `modes`."""
@@ -81,7 +85,7 @@ class WatchTable[W: Hashable]:
             del self._by_path[path]
         self.count -= 1
         self._by_watcher[watcher].remove(path)
-        self._sizes[watcher] -= len(path) + _WATCH_OVERHEAD_BYTES
+        self._reservations[watcher].charge(-len(path) - _WATCH_OVERHEAD_BYTES)
 
     def remove_watcher(self, watcher: W) -> Job[None]:
         """Removes all watches of a watcher."""
@@ -90,7 +94,7 @@ class WatchTable[W: Hashable]:
             if at % _SLICE_WATCHES == 0:
                 yield
         self._by_watcher.pop(watcher, None)
-        self._sizes.pop(watcher, None)
+        self._reservations.pop(watcher, None)
 
     def may_trigger(self, path: str) -> bool:
         """Returns false if no change of a node, not even its creation, would trigger a watch."""

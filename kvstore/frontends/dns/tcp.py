@@ -10,8 +10,8 @@ from functools import partial
 from time import perf_counter, sleep
 from typing import cast
 
+from kvstore.base.memory import MEMORY, Reservation
 from kvstore.base.network.listeners import ConnectionListener
-from kvstore.base.network.request_budget import BufferReservation
 from kvstore.errors import EtcdError
 from kvstore.frontends.dns.limits import TCP_CONNECTIONS_MAX, TCP_IDLE_S
 from kvstore.frontends.dns.metrics import DnsCounters
@@ -88,7 +88,7 @@ class TcpConnection(asyncio.Protocol):
     def __init__(self, endpoint: TcpEndpoint) -> None:
         self._endpoint = endpoint
         self._buffer = bytearray()
-        self._reservation = BufferReservation()
+        self._reservation = Reservation(MEMORY.requests)
         self._transport: asyncio.Transport | None = None
         self._full = False
         self._reading = True
@@ -130,7 +130,7 @@ class TcpConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._buffer += data
         self._submit()
-        if self._transport is not None and (self._buffer or self._reservation.bytes):
+        if self._transport is not None and (self._buffer or self._reservation.size_bytes):
             try:
                 self._reservation.resize(len(self._buffer))
             except EtcdError:
@@ -184,7 +184,7 @@ class TcpConnection(asyncio.Protocol):
         if rest == self._reading and not self._eof:
             self._reading = not rest
             (transport.pause_reading if rest else transport.resume_reading)()
-        if not self._buffer and self._reservation.bytes:
+        if not self._buffer and self._reservation.size_bytes:
             self._reservation.release()
         if self._eof and not rest and not self._deferred:
             transport.close()

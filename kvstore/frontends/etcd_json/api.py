@@ -7,6 +7,7 @@ import json
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from http import HTTPStatus
+from io import BytesIO
 from typing import Final, NamedTuple, cast
 
 from aiohttp import WSMsgType, web
@@ -30,7 +31,6 @@ from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.http.api_base import HttpApi
 from kvstore.frontends.http.bodies import BodyTooLargeError, body_chunks, parse_body, take_buffered
 from kvstore.frontends.http.fast_path import exchange_of, offer_callback
-from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.messages import exempt_from_slow_log, make_response, start_stream
 from kvstore.frontends.http.replays import Render
@@ -113,12 +113,8 @@ class EtcdJsonApi(HttpApi):
             return _ok(request, write(route.response.FromString(result)).encode())
         response = _ok(request, None)
         write_chunk = await start_stream(request, response)
-        if isinstance(request.transport, FlowControl):
-            request.transport.source = result
         async for part in time_sliced(chunks(route.response, result)):
             await write_chunk(part.encode())
-        if isinstance(request.transport, FlowControl):
-            request.transport.source = b""
         return response
 
     async def _stream(
@@ -176,8 +172,9 @@ class EtcdJsonApi(HttpApi):
         is_stream = not isinstance(route.method, UnaryMethod)
 
         async def send(message: bytes) -> None:
-            text = await _to_json(route.response, message)
-            await socket.send_str(f'{{"result":{text}}}' if is_stream else text)
+            start, end = (b'{"result":', b"}") if is_stream else (b"", b"")
+            text = await _to_json(route.response, message, start, end)
+            await socket.send_frame(text, WSMsgType.TEXT)
 
         try:
             await self._run(route, caller, text_messages(socket), send)
@@ -245,7 +242,7 @@ class _LineWriter:
         if len(message) <= limits.CHUNK_BYTES:
             await self.write(_line(self._kind, message))
         else:
-            await self.write(f'{{"result":{await _to_json(self._kind, message)}}}\n'.encode())
+            await self.write(await _to_json(self._kind, message, b'{"result":', b"}\n"))
 
 
 def _line(kind: type[Message], message: bytes) -> bytes:
@@ -257,9 +254,15 @@ def _encoded(kind: type[Message], text: bytes) -> bytes:
     return read(kind, text).SerializeToString()
 
 
-async def _to_json(kind: type[Message], message: bytes) -> str:
-    """Converts a large message to JSON, yielding to the event loop between chunks."""
-    return "".join([part async for part in time_sliced(chunks(kind, message))])
+async def _to_json(kind: type[Message], message: bytes, start: bytes, end: bytes) -> bytes:
+    """Converts a large message to JSON between `start` and `end`, yielding to the event loop
+    between chunks."""
+    text = BytesIO()  # unlike a list of parts, it needs no second copy
+    text.write(start)
+    async for part in time_sliced(chunks(kind, message)):
+        text.write(part.encode())
+    text.write(end)
+    return text.getvalue()
 
 
 async def _redirect_to_slash(_request: web.Request) -> web.StreamResponse:

@@ -9,7 +9,8 @@ from functools import partial
 
 from aiohttp import web
 
-from kvstore.base.network.request_budget import SMALL_BYTES, BufferReservation, read_timeout_s
+from kvstore.base.memory import CLIENT, MEMORY, SMALL_BYTES, Reservation
+from kvstore.base.network.read_timeout import read_timeout_s
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.frontends.etcd_json import limits
 from kvstore.frontends.grpc.http2.client_socket import peer_name
@@ -68,7 +69,7 @@ class BodyReader:
         splitter = ObjectSplitter(self._max_bytes)
         for text in splitter.feed(start):
             yield text
-        reservation = BufferReservation()
+        reservation = Reservation(MEMORY.requests, CLIENT.get())
         time_slice = TimeSlice()
         loop = asyncio.get_running_loop()
         started_at = loop.time()

@@ -29,6 +29,7 @@ from typing import Any, Final, Protocol
 
 from mypy_extensions import mypyc_attr
 
+from kvstore.base.memory import MEMORY, Reservation
 from kvstore.base.metrics import FastHistogram
 from kvstore.base.slow_requests import SlowRequestLog
 from kvstore.errors import Code, EtcdError, detach
@@ -38,6 +39,7 @@ from kvstore.store.node.results import Response
 from kvstore.store.node.users import Principal
 
 __all__ = (
+    "NO_MEMORY",
     "BidiMethod",
     "Call",
     "Method",
@@ -363,11 +365,27 @@ class MethodTable:
         return len(self._methods)
 
 
-_NO_MEMORY: Final = EtcdError(
+NO_MEMORY: Final = EtcdError(
     Code.RESOURCE_EXHAUSTED,
     "grpc: out of memory for the response; the call was executed",
     outcome_known=False,
 )
+
+
+def _reply_joined(call: Call, header: bytes, body: bytes) -> None:
+    """Completes `call` with a large body, which a thread joins with its header."""
+    reservation = Reservation(MEMORY.responses, call.peer)
+    reservation.charge(2 * len(body))
+
+    def joined(joining: asyncio.Future[bytes]) -> None:
+        if joining.exception():
+            call.fail(NO_MEMORY)
+        else:
+            call.reply(joining.result())
+        reservation.release()
+
+    loop = asyncio.get_running_loop()
+    loop.run_in_executor(None, b"".join, (header, body)).add_done_callback(joined)
 
 
 def reply_callback(call: Call, header: Callable[[int], bytes]) -> Done[Response]:
@@ -378,13 +396,7 @@ def reply_callback(call: Call, header: Callable[[int], bytes]) -> Done[Response]
         if result is not None and len(result.body) < LARGE_RESPONSE_BYTES:
             call.reply(header(result.revision) + result.body)
         elif result is not None:
-            parts = header(result.revision), result.body
-            joining = asyncio.get_running_loop().run_in_executor(None, b"".join, parts)
-            joining.add_done_callback(
-                lambda _: (
-                    call.fail(_NO_MEMORY) if joining.exception() else call.reply(joining.result())
-                )
-            )
+            _reply_joined(call, header(result.revision), result.body)
         elif error is not None:
             call.fail(error)
 

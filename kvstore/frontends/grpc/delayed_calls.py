@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from typing import Final
 
+from kvstore.base.memory import MEMORY, SMALL_BYTES, Reservation
 from kvstore.errors import (
     AUTH_OLD_REVISION,
     INVALID_AUTH_TOKEN,
@@ -55,6 +56,10 @@ class AwaitableCall(Call):
             return
         if error is None:
             self.future.set_result(body)
+            if len(body) > SMALL_BYTES:  # charged until the waiting task has resumed
+                reservation = Reservation(MEMORY.responses, self.peer)
+                reservation.charge(len(body))
+                self.future.get_loop().call_soon(reservation.release)
         else:
             # Copy the error, because raising it attaches a traceback.
             outcome_known = error.outcome_known

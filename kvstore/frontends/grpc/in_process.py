@@ -14,6 +14,8 @@ from typing import Any, Final, cast
 
 from google.protobuf.message import Message
 
+from kvstore.base.memory import MEMORY, SMALL_BYTES, Reservation
+from kvstore.base.result_meter import task_reservation
 from kvstore.errors import CANCELED, LEADER_CHANGED, STOPPED, Code, EtcdError, detach
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.call import (
@@ -35,6 +37,8 @@ from kvstore.store.node.callbacks import Done
 
 _LEADER_CHANGES_MAX: Final = 3
 """The number of leader changes that a call survives."""
+_SENT_COPIES: Final = 3
+"""The memory of a stream's message while it is converted and sent, as a multiple of its size."""
 
 Send = Callable[[bytes], Awaitable[None]]
 """Delivers an encoded response, and returns when the receiver is ready for the next one."""
@@ -207,6 +211,8 @@ class InProcessCalls:
                             response or None,
                         )
             self._sent(method, response)
+        if len(response) > SMALL_BYTES:
+            task_reservation(caller.peer).charge(len(response))
         return response
 
     async def stream(
@@ -215,8 +221,7 @@ class InProcessCalls:
         """Runs a server-streaming method."""
 
         async def forward(message: bytes) -> None:
-            self._sent(method, message)
-            await send(message)
+            await self._forward(method, message, caller.peer, send)
 
         with _CallScope(self, method, caller.timeout_s):
             self._received(method, payload)
@@ -301,8 +306,7 @@ class InProcessCalls:
             messages = session.take(limits.TAKE_MESSAGES, limits.GATEWAY_TAKE_BYTES)
             writer.resume()
             for message in messages:
-                self._sent(method, message)
-                await send(message)
+                await self._forward(method, message, writer.peer, send)
             if messages:
                 continue
             if writer.closed:
@@ -311,6 +315,13 @@ class InProcessCalls:
                 await writer.wait()
         if writer.error is not None:
             raise writer.error
+
+    async def _forward(self, method: Method, message: bytes, client: str, send: Send) -> None:
+        """Sends a stream's message, and charges it meanwhile."""
+        self._sent(method, message)
+        with Reservation(MEMORY.responses, client) as reservation:
+            reservation.charge(_SENT_COPIES * len(message))
+            await send(message)
 
     def _received(self, method: Method, payload: bytes) -> None:
         method.received += 1

@@ -1,7 +1,7 @@
 """Reads request bodies within the limits shared by all front ends.
 
 A body is decompressed only on demand, and a large one is read only from an authenticated client. It
-is charged to the budget in `kvstore.base.network.request_budget` while it is being received, and
+is charged to the member's account in `kvstore.base.memory` while it is being received, and
 again while a large body is parsed. Errors are raised as EtcdError, which each front end converts to
 its own format.
 """
@@ -15,12 +15,8 @@ from typing import Final
 
 from aiohttp import web
 
-from kvstore.base.network.request_budget import (
-    READ_TIMEOUT_S,
-    SMALL_BYTES,
-    BufferReservation,
-    read_timeout_s,
-)
+from kvstore.base.memory import CLIENT, MEMORY, SMALL_BYTES, Reservation
+from kvstore.base.network.read_timeout import READ_TIMEOUT_S, read_timeout_s
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.http.headers import header_list
 from kvstore.frontends.http.messages import BadRequestError
@@ -153,7 +149,7 @@ async def _receive_body(
     request[_CONSUMED] = True
     if is_buffered(request, SMALL_BYTES):
         return request.content.read_nowait()
-    reservation = BufferReservation()
+    reservation = Reservation(MEMORY.requests, CLIENT.get())
     parts: list[bytes] = []
     size = 0
     loop = asyncio.get_running_loop()
@@ -195,7 +191,7 @@ async def parse_body[T](
             await asyncio.sleep(0)
     if values > VALUES_MAX + allowed:
         raise _TOO_MANY_VALUES
-    reservation = BufferReservation()
+    reservation = Reservation(MEMORY.requests, CLIENT.get())
     try:
         reservation.resize(len(text) + values * VALUE_BYTES)
         return await asyncio.to_thread(read, text)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import resource
 from collections.abc import Callable, Iterator
+from operator import attrgetter
 
 from prometheus_client.core import (
     CounterMetricFamily,
@@ -14,6 +15,7 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
+from kvstore.base.memory import MEMORY
 from kvstore.base.metrics import Metrics, by_label
 from kvstore.base.network.listeners import connection_counts
 from kvstore.errors import DISK_STALLED
@@ -246,6 +248,46 @@ class OsCollector(Collector):
         yield GaugeMetricFamily(
             "os_fd_used", "The number of used file descriptors.", value=_open_files()
         )
+
+
+class MemoryCollector(Collector):
+    """Exports the shares of the member's account of memory."""
+
+    def collect(self) -> Iterator[Metric]:
+        for family, name, text, value in (
+            (
+                GaugeMetricFamily,
+                "kvstore_client_memory_bytes",
+                "Memory that is reserved for clients",
+                attrgetter("used_bytes"),
+            ),
+            (
+                GaugeMetricFamily,
+                "kvstore_client_memory_limit_bytes",
+                "Memory that may be reserved for clients",
+                attrgetter("limit_bytes"),
+            ),
+            (
+                GaugeMetricFamily,
+                "kvstore_client_memory_waiting",
+                "Requests that are waiting for memory",
+                lambda share: len(share.waiting),
+            ),
+            (
+                CounterMetricFamily,
+                "kvstore_client_memory_rejections",
+                "Requests rejected for lack of memory",
+                attrgetter("rejections"),
+            ),
+            (
+                CounterMetricFamily,
+                "kvstore_client_memory_evictions",
+                "Connections and streams closed to reclaim memory",
+                attrgetter("evictions"),
+            ),
+        ):
+            values = {share.name: value(share) for share in MEMORY.shares}
+            yield by_label(family, name, f"{text}, by share.", "share", values)
 
 
 class PortsCollector(Collector):

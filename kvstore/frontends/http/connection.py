@@ -21,11 +21,8 @@ from aiohttp import HttpVersion11, web
 from aiohttp.typedefs import Handler
 
 from kvstore.base.extension import without_secret_path
-from kvstore.base.network.request_budget import (
-    READ_TIMEOUT_S,
-    BufferReservation,
-    read_timeout_s,
-)
+from kvstore.base.memory import CLIENT, MEMORY, Reservation
+from kvstore.base.network.read_timeout import READ_TIMEOUT_S, read_timeout_s
 from kvstore.base.slow_requests import SlowRequestLog
 from kvstore.errors import EtcdError, detach
 from kvstore.frontends.grpc.http2.client_socket import peer_name
@@ -93,7 +90,7 @@ class HttpConnection(asyncio.Protocol):
         """The bytes of an incomplete head that have been searched for its end."""
         self._head_bytes = 0
         """The memory of the current head, if it is too large to be kept for the next request."""
-        self._reservation = BufferReservation()
+        self._reservation = Reservation(MEMORY.requests)
         self._request: Request | None = None
         self.task: asyncio.Task[None] | None = None
         self._parked: ParkedQuery | None = None
@@ -111,6 +108,7 @@ class HttpConnection(asyncio.Protocol):
         self._transport = cast("FlowControl", transport)
         self._channel = Channel(self._transport)
         self._peer = peer_name(self._transport)
+        self._reservation.client = self._peer
         self._site.connections.add(self)
         self._idle_since = self._loop.time()
         self._timer = self._loop.call_later(self._site.idle_s, self._close_if_idle)
@@ -329,6 +327,7 @@ class HttpConnection(asyncio.Protocol):
 
     async def _run(self, request: Request) -> None:
         """Runs the handler, sends its response, and continues with the next request."""
+        CLIENT.set(self._peer)
         is_reusable, public = False, cast("web.Request", request)
         started_at: float = (request.exchange and request.exchange.started_at) or monotonic()
         try:

@@ -1,25 +1,26 @@
-"""Flow control for the responses of all HTTP listeners, and one memory budget for unsent ones.
+"""Flow control for the responses of all HTTP listeners, which are charged until they are sent.
 
 A large write is queued without a copy and passed on in chunks as the client reads, so clients that
 get the same body share it. A connection is *blocked* while it has unsent bytes.
 
-A response cannot be rejected once it has started, and holding back new requests would punish the
-clients that do read. Memory is therefore reclaimed by closing connections, in the order of a
-deadline that each one extends by reading.
+A response cannot be rejected once it has started. Memory is therefore reclaimed by closing
+connections. The fuller the account's share for responses is, the less time a client has to show
+that it is reading.
 """
 
 from __future__ import annotations
 
 import asyncio
 import fcntl
+import sys
 import termios
 from collections import Counter, deque
 from contextlib import suppress
 from operator import attrgetter
 from typing import Any, Final, cast
 
-BYTES_MAX: Final = 256 * 1024 * 1024
-"""Above this total, connections are closed at their deadline, and above twice this, before it."""
+from kvstore.base.memory import MEMORY
+
 SMALL_BYTES: Final = 64 * 1024
 """Writes up to this size bypass the queue while the connection is not blocked."""
 CORKED_BYTES: Final = 4 * 1024
@@ -36,6 +37,9 @@ BLOCKED_S: Final = 10.0
 READING_S: Final = 60.0
 """The same for a client that has been seen reading. TCP reveals slow reading only in large
 steps."""
+UNREAD_BYTES: Final = 256 * 1024
+"""More than a client's kernel accepts by itself. It enlarges its buffer only for a client that
+reads, and the larger the buffer is, the less often TCP reveals further reading."""
 
 Buffer = bytes | bytearray | memoryview
 
@@ -50,9 +54,14 @@ class ResponseBudget:
         self.blocked: dict[FlowControl, None] = {}
         self._holders: Counter[int] = Counter()
 
+    def charge(self, count: int) -> None:
+        """Adds to the total, and to the member's account."""
+        self.bytes += count
+        MEMORY.responses.add(count)
+
     def hold(self, body: Buffer) -> None:
         """Charges a body, unless another connection holds it already."""
-        self.bytes += 0 if id(body) in self._holders else len(body)
+        self.charge(0 if id(body) in self._holders else len(body))
         self._holders[id(body)] += 1
 
     def release(self, body: Buffer) -> None:
@@ -60,14 +69,14 @@ class ResponseBudget:
         self._holders[id(body)] -= 1
         if not self._holders[id(body)]:
             del self._holders[id(body)]
-            self.bytes -= len(body)
+            self.charge(-len(body))
 
     def enforce(self) -> None:
-        """Closes connections, earliest deadline first, while the total exceeds the hard limit."""
-        if self.bytes > 2 * BYTES_MAX:
+        """Closes connections, earliest deadline first, while they alone exceed the share."""
+        if self.bytes > MEMORY.responses.limit_bytes:
             # The last one is spared, so that a response of any size can be sent.
             for connection in sorted(self.blocked, key=attrgetter("deadline"))[:-1]:
-                if self.bytes > 2 * BYTES_MAX:
+                if self.bytes > MEMORY.responses.limit_bytes:
                     connection.evict()
 
 
@@ -94,8 +103,10 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         self.writes = 0
         """The number of calls of `write`."""
         self.deadline = 0.0
-        self.source: Buffer = b""
-        """Data from which the current handler generates its writes. It is charged with them."""
+        self._passed = 0
+        """The bytes passed to the lower transport since the connection was last unblocked."""
+        self._read_until = 0.0
+        """The time until which the client counts as reading."""
 
     # Protocol interface, called by the lower transport.
 
@@ -144,6 +155,7 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
             return
         self._uncork()
         if self._timer is None and len(data) <= SMALL_BYTES:
+            self._passed += len(data)
             self._lower.write(data)
             return
         self._queue.append(memoryview(data))
@@ -194,6 +206,7 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
     def evict(self) -> None:
         """Closes the connection to reclaim its memory."""
         RESPONSE_BUDGET.closed += 1
+        MEMORY.responses.evictions += 1
         self.abort()
 
     # The queue.
@@ -205,6 +218,7 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         while size > 0 and queue and not self._full and not lower.is_closing():
             chunk, queue[0] = queue[0][:step], queue[0][step:]
             size -= len(chunk)
+            self._passed += len(chunk)
             lower.write(chunk)
             if queue and not queue[0]:  # only now, so that the body is charged if the write blocks
                 queue.popleft()
@@ -225,7 +239,7 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
             self._timer = loop.call_later(SAMPLE_S, self._sample, None)
             self.deadline = max(self.deadline, loop.time() + BLOCKED_S)
             RESPONSE_BUDGET.blocked[self] = None
-            for each in (memoryview(self.source), *self._queue):
+            for each in self._queue:
                 self._hold(each)
             self._protocol.pause_writing()
         is_part_of_body = self._queue and not self._copies
@@ -238,7 +252,7 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         RESPONSE_BUDGET.hold(self._held[-1])
 
     def _charge_buffer(self, size: int) -> None:
-        RESPONSE_BUDGET.bytes += size - self._buffered
+        RESPONSE_BUDGET.charge(size - self._buffered)
         self._buffered = size
 
     def _release(self) -> None:
@@ -246,6 +260,7 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+            self._passed = 0
             del RESPONSE_BUDGET.blocked[self]
             self._charge_buffer(0)
             while self._held:
@@ -257,20 +272,36 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         The first sample is not compared, because the client's kernel accepts data at first.
         """
         loop, lower = asyncio.get_running_loop(), self._lower
-        progress = sum(map(len, self._queue)), lower.get_write_buffer_size(), _kernel_queue(lower)
+        buffered, in_kernel = lower.get_write_buffer_size(), _kernel_queue(lower)
+        progress = sum(map(len, self._queue)), buffered, in_kernel
         self._timer = loop.call_later(SAMPLE_S, self._sample, progress)
-        if previous not in (None, progress):
-            self.deadline = loop.time() + READING_S
-        elif loop.time() > self.deadline and RESPONSE_BUDGET.bytes > BYTES_MAX:
+        if previous is None:
+            has_read = in_kernel is not None and self._passed - buffered - in_kernel > UNREAD_BYTES
+        else:
+            has_read = previous != progress
+        if has_read:
+            self.deadline = self._read_until = loop.time() + READING_S
+        elif previous is not None and self._must_close(loop.time()):
             self.evict()
 
+    def _must_close(self, now: float) -> bool:
+        """Returns whether the member needs the memory of a connection that made no progress."""
+        share = MEMORY.responses
+        if now > self._read_until and (
+            share.waiting or 3 * share.used_bytes > 2 * share.limit_bytes
+        ):
+            return True
+        return now > self.deadline and (
+            3 * share.used_bytes > share.limit_bytes or MEMORY.events.is_full
+        )
 
-def _kernel_queue(transport: asyncio.Transport) -> bytes:
-    """Returns the encoded length of the socket's send queue, if the system reports it.
+
+def _kernel_queue(transport: asyncio.Transport) -> int | None:
+    """Returns the length of the socket's send queue, if the system reports it.
 
     The queue holds megabytes, and the socket becomes writable only when a third of it is free.
     """
     sock: Any = transport.get_extra_info("socket")
     with suppress(OSError, ValueError, AttributeError):
-        return fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
-    return b""
+        return int.from_bytes(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    return None

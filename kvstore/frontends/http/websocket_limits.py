@@ -13,7 +13,8 @@ from typing import Any, Final, cast
 
 from aiohttp import web
 
-from kvstore.base.network.request_budget import READ_TIMEOUT_S, BufferReservation, read_timeout_s
+from kvstore.base.memory import MEMORY, Reservation
+from kvstore.base.network.read_timeout import READ_TIMEOUT_S, read_timeout_s
 from kvstore.errors import Code, EtcdError
 
 _MESSAGE_TIMEOUT: Final = EtcdError(
@@ -33,7 +34,7 @@ class WebSocketLimiter:
     def __init__(self, reader: Any, transport: asyncio.Transport) -> None:
         self._reader = reader
         self._transport = transport
-        self._reservation = BufferReservation()
+        self._reservation = Reservation(MEMORY.requests)
         self._started_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._head = bytearray()

@@ -11,6 +11,7 @@ from kvstore.store.node.maintenance.cleanup import (
 )
 from kvstore.store.node.node import Node
 from kvstore.store.node.peer_rpc import BACKUP_STATUS, MALFORMED_REQUEST
+from kvstore.store.node.reads.metered import read_metered
 from kvstore.store.node.results import ReadResult
 from kvstore.store.node.stages import Stage, TraceScope
 from kvstore.store.node.users import Users, is_denied
@@ -35,4 +36,5 @@ __all__ = (
     "is_denied",
     "median_clock_ms",
     "start_module",
+    "read_metered",
 )

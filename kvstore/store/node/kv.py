@@ -13,7 +13,9 @@ from functools import partial
 from typing import Any
 
 from kvstore import errors
+from kvstore.base.memory import MEMORY, SMALL_BYTES, Reservation
 from kvstore.base.protobuf_wire import int_field
+from kvstore.base.result_meter import ResultMeter, has_task_reservation
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.store.node.callbacks import Done, awaited, converted
@@ -22,9 +24,9 @@ from kvstore.store.node.lifecycle import MemberRuntime
 from kvstore.store.node.limits import (
     FIRST_STREAM_CHUNK_KEYS,
     LARGE_RESPONSE_BYTES,
-    MAX_RESPONSES_IN_THREAD_BYTES,
     MAX_STREAM_CHUNK_KEYS,
 )
+from kvstore.store.node.reads.metered import MeteredRead, read_metered
 from kvstore.store.node.reads.queue import Caller, Read, Reading
 from kvstore.store.node.results import BatchResult, ReadResult, decode_batch_result
 from kvstore.store.node.users import Users, is_denied
@@ -37,6 +39,8 @@ from kvstore.store.statemachine.reads.ranges import RangeResult
 
 _Page = tuple[int, RangeResult]
 """The result of a range read, after the store's revision."""
+_DECODED_COPIES = 3
+"""The memory of a result that the member joins and decodes, as a multiple of its size."""
 
 
 class KeyValues:
@@ -53,8 +57,6 @@ class KeyValues:
         self._core, self._loop, self._disk = runtime.core, runtime.loop, runtime.disk_monitor
         self._timeout_s = runtime.timing.request_s
         self._worker = runtime.response_worker
-        self._joining_bytes = 0
-        """The size of the responses that the worker is joining."""
         self.start_revision = node.revision
         """The revision of the data directory at startup."""
         self.watches = runtime.core.hub
@@ -137,6 +139,28 @@ class KeyValues:
             lambda done: self.read(start, done, linearizable=linearizable, caller=caller)
         )
 
+    def _read_metered[T](
+        self,
+        start: Reading[T],
+        done: Done[T],
+        meter: ResultMeter,
+        *,
+        linearizable: bool,
+        caller: Caller | None,
+        short: bool = False,
+        retry: bool = True,
+    ) -> None:
+        """Like `read`, on a view that reports to `meter`. See `MeteredRead`."""
+        send = partial(
+            self.read,
+            lambda view: start(view.metered(meter)),
+            caller=caller,
+            short=short,
+            retry=retry,
+        )
+        read = MeteredRead(meter, partial(send, linearizable=False), done)
+        send(read.finished, linearizable=linearizable)
+
     def read_txn(
         self,
         request: rpc_pb2.TxnRequest,
@@ -144,7 +168,7 @@ class KeyValues:
         done: Done[ReadResult],
         caller: Caller | None = None,
     ) -> None:
-        """Runs a read-only transaction."""
+        """Runs a read-only transaction. Its memory is reserved until `done` has returned."""
 
         def job(view: StateView) -> Job[ReadResult]:
             if caller is not None and view.auth.enabled:
@@ -152,62 +176,119 @@ class KeyValues:
             body = yield from view.read_txn(request)
             return ReadResult(view.revision, body)
 
-        self.read(job, done, linearizable=not serializable, caller=caller, retry=caller is None)
+        if caller is None and has_task_reservation():  # which covers this read
+            self.read(job, done, linearizable=not serializable)
+            return
+        meter = _new_meter(caller, copies=2)  # the results of the operations are joined
+        self._read_metered(
+            job,
+            partial(_deliver, meter, done),
+            meter,
+            linearizable=not serializable,
+            caller=caller,
+            retry=caller is None,
+        )
 
     def range(
         self, request: rpc_pb2.RangeRequest, done: Done[ReadResult], caller: Caller | None = None
     ) -> None:
-        """Reads a range. The read is linearizable unless `request.serializable` is set."""
-        self.read(
-            partial(_read_range, request, caller),
-            converted(lambda page: ReadResult(page[0], page[1].body), done),
-            linearizable=not request.serializable,
+        """Reads a range. The read is linearizable unless `request.serializable` is set.
+
+        Without a caller, the member reads for itself, which is not charged to its clients' account.
+        """
+        deliver: Done[_Page] = converted(lambda page: ReadResult(page[0], page[1].body), done)
+        linearizable, short = not request.serializable, not request.range_end
+        if caller is None:
+            start = partial(_read_range, request, None, 0)
+            self.read(start, deliver, linearizable=linearizable, short=short)
+            return
+        meter = _new_meter(caller, _DECODED_COPIES)
+        self._read_metered(
+            partial(_read_range, request, caller, 0),
+            partial(_deliver, meter, deliver),
+            meter,
+            linearizable=linearizable,
             caller=caller,
-            short=not request.range_end,
+            short=short,
         )
 
     def range_response(
         self, request: rpc_pb2.RangeRequest, done: Done[bytes], caller: Caller | None = None
     ) -> None:
         """Like `range`, but passes the encoded RangeResponse with its header to `done`."""
+        if request.range_end:
+            self._metered_response(request, done, caller, not request.serializable)
+            return
 
+        # Most single keys are small, and are read without the cost of a meter.
         def assemble(page: _Page | None, error: EtcdError | None) -> None:
             if page is None:
                 done(None, error)
                 return
-            revision, result = page
-            parts = (self._node.header(revision), *result.chunks)
-            size = sum(map(len, parts))
-            if size < LARGE_RESPONSE_BYTES:
-                done(b"".join(parts), None)
+            response = b"".join((self._node.header(page[0]), *page[1].chunks))
+            if len(response) <= SMALL_BYTES or MEMORY.responses.admits(0, len(response)):
+                done(response, None)
             else:
-                self._join_in_thread(parts, size, done)
+                self._metered_response(request, done, caller, False)
 
         self.read(
-            partial(_read_range, request, caller),
+            partial(_read_range, request, caller, 0),
             assemble,
             linearizable=not request.serializable,
             caller=caller,
-            short=not request.range_end,
+            short=True,
             retry=False,
         )
 
-    def _join_in_thread(self, parts: tuple[bytes, ...], size: int, done: Done[bytes]) -> None:
-        """Joins a large response, which at 200 MB would block the event loop for 0.1 s. Fails if
-        too many bytes are being joined."""
+    def _metered_response(
+        self,
+        request: rpc_pb2.RangeRequest,
+        done: Done[bytes],
+        caller: Caller | None,
+        linearizable: bool,
+    ) -> None:
+        meter = _new_meter(caller)
+        deliver = partial(_deliver, meter, done)
+
+        def assemble(page: _Page | None, error: EtcdError | None) -> None:
+            if page is None:
+                deliver(None, error)
+                return
+            revision, result = page
+            parts = result.chunks
+            if sum(map(len, parts)) < LARGE_RESPONSE_BYTES:
+                deliver(b"".join((self._node.header(revision), *parts)), None)
+            else:
+                parts.insert(0, self._node.header(revision))
+                self._join_in_thread(parts, deliver)
+
+        self._read_metered(
+            partial(_read_range, request, caller, 0),
+            assemble,
+            meter,
+            linearizable=linearizable,
+            caller=caller,
+            retry=False,
+        )
+
+    def _join_in_thread(self, parts: list[bytes], done: Done[bytes]) -> None:
+        """Joins a large response, which at 200 MB would block the event loop for 0.1 s.
+
+        The worker frees the parts, so only one response at a time is in memory twice.
+        """
+
+        def join() -> bytes:
+            response = b"".join(parts)
+            parts.clear()
+            return response
 
         def joined(response: Any, failure: BaseException | None) -> None:
-            self._joining_bytes -= size
             if failure is None:
                 done(response, None)
             else:  # The only possible failure is running out of memory.
                 done(None, EtcdError(Code.RESOURCE_EXHAUSTED, f"etcdserver: {failure!r}"))
 
-        if self._joining_bytes and self._joining_bytes + size > MAX_RESPONSES_IN_THREAD_BYTES:
-            done(None, errors.TOO_MANY_REQUESTS)
-            return
-        self._joining_bytes += size
-        self._worker.submit(lambda: b"".join(parts), joined)
+        self._worker.submit(join, joined)
 
     def write_batch(
         self,
@@ -287,12 +368,27 @@ class ElectionRetry:
         self._done(value, error)
 
 
+def _new_meter(caller: Caller | None, copies: int = 1) -> ResultMeter:
+    return ResultMeter(Reservation(MEMORY.responses, caller.peer if caller else ""), copies)
+
+
+def _deliver[T](
+    meter: ResultMeter, done: Done[T], result: T | None, error: EtcdError | None
+) -> None:
+    """Completes a read, and releases its memory after the receiver has charged it."""
+    done(result, error)
+    meter.reservation.release()
+
+
 def _read_range(
-    request: rpc_pb2.RangeRequest, caller: Caller | None, view: StateView
+    request: rpc_pb2.RangeRequest,
+    caller: Caller | None,
+    page_bytes: int,
+    view: StateView,
 ) -> Job[_Page]:
     if caller is not None and view.auth.enabled:
         view.permit_range(caller.principal, request)
-    result = yield from view.range(request)
+    result = yield from view.range(request, page_bytes)
     return view.revision, result
 
 
@@ -303,7 +399,7 @@ async def range_chunks(
     order, at the revision of the first chunk.
 
     The concatenated chunks equal the response of `range`. Only the last one has `count` and
-    `more`. No view stays pinned between chunks, so a slow reader holds no resources, but it
+    `more`. No view stays pinned between chunks, so a slow reader holds only one chunk, but it
     fails with COMPACTED if its revision is compacted meanwhile.
     """
     if request.count_only:
@@ -328,6 +424,7 @@ async def range_chunks(
         yield revision, _without_totals(result), False
         part.key = result.last_key + b"\x00"
         part.limit = min(size, limit - returned) if limit > 0 else size
+        del result  # its reservation ends here
         _, result = await _page(kv, part, caller, linearizable=False)
         returned += result.returned
     yield revision, _without_totals(result) + _totals(result.more, total), True
@@ -338,8 +435,12 @@ async def _page(
 ) -> _Page:
     frozen = rpc_pb2.RangeRequest()
     frozen.CopyFrom(request)
-    reading = partial(_read_range, frozen, caller)
-    return await kv.read_async(reading, linearizable=linearizable, caller=caller)
+    reading = partial(_read_range, frozen, caller, SLICE_BYTES)
+    if caller is None:  # the member's own readers account for what they keep
+        return await kv.read_async(reading, linearizable=linearizable)
+    return await read_metered(
+        kv, reading, copies=_DECODED_COPIES, linearizable=linearizable, caller=caller
+    )
 
 
 def _totals(more: bool, count: int) -> bytes:

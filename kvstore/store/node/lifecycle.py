@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.base import faults
+from kvstore.base.memory import MEMORY
 from kvstore.base.metrics import Metrics
 from kvstore.store.node.config import NodeConfig
 from kvstore.store.node.data.backups import Backups
@@ -216,6 +217,7 @@ class MemberRuntime:
                 max_response_bytes=config.max_request_bytes + _WATCH_RESPONSE_SLACK_BYTES,
                 random=host.below,
                 on_behind=lambda: self.loop.wake(),
+                memory=MEMORY,
             ),
             timing=self.timing,
             clock=self._loop.time,

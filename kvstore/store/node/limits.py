@@ -105,9 +105,6 @@ LARGE_RESPONSE_BYTES = 1024**2
 """The size from which a range response is assembled in a thread. From this size on, `bytes.join`
 releases the GIL."""
 
-MAX_RESPONSES_IN_THREAD_BYTES = 512 * 1024**2
-"""The total size of large responses that may wait to be assembled. Further reads are rejected."""
-
 MAX_WAITING_READS = 50_000
 """The maximum number of reads that wait for leader confirmation, and likewise for a free view."""
 

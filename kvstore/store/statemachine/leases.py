@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from sys import getsizeof
 from typing import Final
 
 from kvstore import errors
@@ -282,12 +283,15 @@ def clear_checkpoints(pending: PendingState) -> None:
             _store(pending, lease._replace(remaining_s=0))
 
 
-def attached_keys(txn: ReadTxn, number: int) -> Job[list[bytes]]:
-    """Returns the keys attached to a lease, in key order."""
+def attached_keys(
+    txn: ReadTxn, number: int, may_keep: Callable[[int], bool] | None = None
+) -> Job[list[bytes]]:
+    """Returns the keys attached to a lease, in key order, if `may_keep` the memory of each."""
     prefix = lease_id(number)
     keys, left = [], SLICE_RECORDS
     for attached, _ in txn.scan(LEASE_KEYS, prefix, prefix_end(prefix)):
-        keys.append(attached[len(prefix) :])
+        if may_keep is None or may_keep(getsizeof(attached)):
+            keys.append(attached[len(prefix) :])
         if (left := left - 1 - 4 * (len(attached) // _KEY_STEP_BYTES)) <= 0:
             left = SLICE_RECORDS
             yield

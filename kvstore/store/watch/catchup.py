@@ -14,6 +14,10 @@ in one slice. Its client is not slow, so a compaction must not cancel it. The sw
 DEFERRED_ROUNDS_MAX rounds, or if its stream is full after half of them. Until then it waits for the
 transport, because the replay itself can fill the stream.
 
+No round starts while the member's account is full of events or responses. One that finds more than
+half of the largest result, which it must copy once, is repeated for its first watcher and those
+with the same events. If they alone need that much, they are canceled.
+
 A watcher is modified only when its response is queued. A round can therefore be abandoned at any
 point, as happens when a snapshot replaces the store, without leaving inconsistent state.
 """
@@ -22,9 +26,12 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Sequence
+from functools import reduce
 from itertools import islice
+from operator import and_
 from typing import NamedTuple
 
+from kvstore.base.memory import MemoryAccount
 from kvstore.store.watch import encoding, limits
 from kvstore.store.watch.encoding import EncodedResponse, LazyMessage
 from kvstore.store.watch.events import PreviousValues, SharedEvent
@@ -33,6 +40,10 @@ from kvstore.store.watch.index import WatchedRange, WatcherIndex
 from kvstore.store.watch.watcher import Watcher, WatcherState
 
 type _Steps = Generator[None]
+
+
+class _RoundTooLargeError(Exception):
+    """The events of a round need too much memory. The argument is the revision that was reached."""
 
 
 class ResponseEncoder:
@@ -129,11 +140,14 @@ class CatchUp:
         random: Callable[[int], int],
         caught_up: Callable[[Watcher], bool],
         compacted: Callable[[Watcher, int], None],
+        too_large: Callable[[Watcher, int, int], None],
+        memory: MemoryAccount,
     ) -> None:
         """Creates the queue.
 
         `caught_up(watcher)` makes an up-to-date watcher live, or returns False if it still lags.
         `compacted(watcher, compact_revision)` cancels a watcher whose next revision was compacted.
+        `too_large(watcher, revision, limit_bytes)` cancels one whose events exceed the limit.
         """
         self._history = history
         self._encoder = encoder
@@ -141,6 +155,10 @@ class CatchUp:
         self._random = random
         self._caught_up = caught_up
         self._compacted = compacted
+        self._too_large = too_large
+        self._memory = memory
+        self._is_narrow = False
+        """Whether the next round serves only watchers with the same events."""
         self._waiting: dict[Watcher, int] = {}
         """The queue, with the number of rounds for which each watcher remains deferred."""
         self._round: _Steps | None = None
@@ -178,7 +196,7 @@ class CatchUp:
     def pump(self) -> bool:
         """Runs one time slice. Returns True if more work is pending."""
         if self._round is None:
-            if not self._waiting:
+            if not self._waiting or self._memory.events.is_full or self._memory.responses.is_full:
                 return False
             self._rounds += 1
             self._round = self._replay()
@@ -202,16 +220,28 @@ class CatchUp:
                 return
             lead = self._lead(batch)
             index = WatcherIndex(self._random)
+            batch = [each for each in batch if each.next_revision >= lead.next_revision]
+            alike = [each for each in batch if _selection(each) == _selection(lead)]
+            if self._is_narrow:
+                batch, self._is_narrow = alike, False
             for watcher in batch:
-                if watcher.next_revision >= lead.next_revision:
-                    index.add(watcher)
+                index.add(watcher)
             found: dict[WatchedRange, _RangeEvents] = {}
             reached = yield from self._collect(previous, lead.next_revision, index, found)
             for watched_range in list(index.watched_ranges()):
                 range_events = found.pop(watched_range, None) or _RangeEvents()
                 yield from self._deliver(watched_range, range_events, reached, previous)
+        except _RoundTooLargeError as error:
+            self._is_narrow = len(alike) < len(batch)
+            for watcher in alike:
+                if not self._is_narrow and watcher.state is WatcherState.BEHIND:
+                    self._too_large(watcher, error.args[0], self._held_bytes_max)
         finally:
             previous.close()
+
+    @property
+    def _held_bytes_max(self) -> int:
+        return self._memory.responses.large_limit_bytes // 2
 
     def _next_batch(self, view: HistoryView, is_deferred: bool) -> list[Watcher]:
         """Returns the longest-waiting watchers, excluding those that are caught up or compacted."""
@@ -253,11 +283,14 @@ class CatchUp:
         view = previous.view()
         last = _last_before_restore(view, start)
         revision = start - 1
-        revisions = matched = size_bytes = steps = 0
+        revisions = matched = size_bytes = copied_bytes = steps = 0
         new_match = True
         with_previous = {
             each for each in index.watched_ranges() if any(it.prev_kv for it in each.watchers)
         }
+        unwanted = reduce(
+            and_, (it.filter_mask for each in index.watched_ranges() for it in each.watchers)
+        )
         for changes, change in enumerate(view.changes(start, last + 1)):
             if change.revision != revision:
                 # A round may end only on a revision boundary.
@@ -271,7 +304,7 @@ class CatchUp:
                 revision = change.revision
                 new_match = True
             watched_ranges = index.interests_in(change.key)
-            if watched_ranges:
+            if watched_ranges and not unwanted >> change.kind & 1:
                 # If a revision turns out to be huge, store the rest of it in encoded form.
                 if matched < limits.ROUND_EVENTS_MAX:
                     event = SharedEvent(change)
@@ -280,16 +313,20 @@ class CatchUp:
                     is_plain = with_previous.isdisjoint(watched_ranges)
                     size_bytes += len(change.kv if is_plain else event.full(previous))
                 else:
-                    size_bytes += max(
+                    sizes = [
                         found.setdefault(each, _RangeEvents()).pack(change, previous, each.watchers)
                         for each in watched_ranges
-                    )
+                    ]
+                    size_bytes += max(sizes)
+                    copied_bytes += sum(sizes) - max(sizes)
                 matched += 1
                 revisions += new_match
                 new_match = False
                 # A client that can receive each revision on its own must be able to catch up.
                 if size_bytes > self._round_bytes_max and revisions > 1:
                     return revision - 1
+                if size_bytes + copied_bytes > self._held_bytes_max:
+                    raise _RoundTooLargeError(revision)
             steps += 1 + len(watched_ranges) + len(change.kv) // limits.STEP_BYTES
             if steps + previous.size_bytes // limits.STEP_BYTES >= limits.SLICE_STEPS:
                 steps = previous.size_bytes = 0
@@ -317,6 +354,8 @@ class CatchUp:
                 in_chunks = watcher.next_revision <= found.chunk_revision
                 # Watchers with the same options and position share one response.
                 form = (first, in_chunks, watcher.variant)
+                if form not in responses and self._memory.events.is_full:
+                    continue  # It would need another copy of the events.
                 if form not in responses:
                     selected = SharedEvent.filtered(events[first:], watcher.filter_mask)
                     fields = yield from _encode(selected, previous if watcher.prev_kv else None)
@@ -371,6 +410,11 @@ def _last_before_restore(view: HistoryView, start: int) -> int:
     """Returns the last revision that a replay from `start` reaches without crossing a restore."""
     ends = [last_before for last_before, _ in view.lost_revisions if last_before >= start]
     return min(ends, default=view.revision)
+
+
+def _selection(watcher: Watcher) -> object:
+    """Returns a value that is equal for watchers that receive the same events."""
+    return watcher.key, watcher.end, watcher.next_revision, watcher.filter_mask, watcher.prev_kv
 
 
 def _revision(event: SharedEvent) -> int:

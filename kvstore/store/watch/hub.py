@@ -10,6 +10,8 @@ Every watcher has these guarantees, the first three of which use etcd's names:
 - It receives no events or progress notifications below its start revision.
 - If its next revision is compacted, it is canceled and the client receives the compact revision.
   That does not apply to a live watcher whose events the hub defers (see `catchup`).
+- If the events of one revision need more memory than a result may have, it is canceled with that
+  reason.
 - It never continues across a restore, because its client may have seen changes that were lost. It
   receives the history up to the restore, and is then canceled as compacted.
 
@@ -18,7 +20,8 @@ watcher can become live once its replay has reached `current`. Replay can see a 
 it is published, so `next_revision` prevents duplicate delivery.
 
 The hub has no I/O, clock or tasks. The caller invokes `publish` after each commit, `pump` while it
-returns True (and again whenever `on_behind` signals new work), and `progress_tick` periodically.
+returns True (and again at each tick, and whenever `on_behind` signals new work), and
+`progress_tick` periodically.
 Authorization is also the caller's responsibility.
 """
 
@@ -26,6 +29,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
+from kvstore.base.memory import MemoryAccount
 from kvstore.store.watch import encoding, limits
 from kvstore.store.watch.catchup import CatchUp, ResponseEncoder
 from kvstore.store.watch.encoding import EncodedResponse
@@ -47,6 +51,7 @@ class WatchHub:
         max_response_bytes: int,
         random: Callable[[int], int],
         on_behind: Callable[[], None] = lambda: None,
+        memory: MemoryAccount | None = None,
     ) -> None:
         """Creates a hub.
 
@@ -58,8 +63,8 @@ class WatchHub:
         assert max_response_bytes > 0, max_response_bytes
         self.header = header
         self.to_wake: list[WatchStream] = []
-        self.queued_bytes = 0
-        """The total size of queued responses. A shared response is counted once per stream."""
+        self.memory = memory or MemoryAccount()
+        """The account of watchers and their responses. A shared one counts once per stream."""
         self.has_notified = False
         """Whether a watcher has received a change since the member last cleared this flag. Front
         ends that have their own watches set it too (see `MemberLoop._announce_watchers`)."""
@@ -76,6 +81,8 @@ class WatchHub:
             random=random,
             caught_up=self._go_live,
             compacted=self._end_compacted,
+            too_large=self._end_too_large,
+            memory=self.memory,
         )
         self._streams: dict[WatchStream, None] = {}
         self._notified: dict[Watcher, None] = {}
@@ -89,9 +96,10 @@ class WatchHub:
         """The store's revision, which a commit advances just before it is published."""
         return max(self.revision, self._history.revision)
 
-    def open(self, wake: Callable[[], None]) -> WatchStream:
-        """Opens a stream. `wake` is called when its queue goes from empty to non-empty."""
-        stream = WatchStream(self, wake)
+    def open(self, wake: Callable[[], None], client: str = "") -> WatchStream:
+        """Opens a stream for the address of a client, or for the member itself. `wake` is called
+        when its queue goes from empty to non-empty."""
+        stream = WatchStream(self, wake, client)
         self._streams[stream] = None
         return stream
 
@@ -261,18 +269,25 @@ class WatchHub:
         for watcher in list(watched_range.watchers):
             if revision < watcher.next_revision:
                 continue
-            variant = watcher.variant
-            if variant not in responses and not are_many:
+            variant, stream = watcher.variant, watcher.stream
+            is_full = stream.full
+            if (
+                is_full
+                and watcher.filter_mask
+                and not SharedEvent.filtered(events, watcher.filter_mask)
+            ):
+                continue
+            # Each watcher can have its own variant, so none is built that would not be queued.
+            if variant not in responses and not are_many and not is_full:
                 responses[variant] = self._response(watcher, revision, events, previous)
             response = responses.get(variant)
             must_replay = are_many or (
                 watcher.prev_kv and previous.size_bytes > limits.LIVE_BYTES_MAX
             )
-            stream = watcher.stream
-            if must_replay or (response is not None and stream.full):
+            if must_replay or is_full:
                 self._live.remove(watcher)
                 watcher.next_revision = revision
-                if stream.full:
+                if is_full:
                     stream.block(watcher)
                 else:
                     self.put_behind([watcher], is_deferred=True)
@@ -318,6 +333,15 @@ class WatchHub:
         watcher.state = WatcherState.LIVE
         self._live.add(watcher)
         return True
+
+    def _end_too_large(self, watcher: Watcher, revision: int, limit_bytes: int) -> None:
+        reason = (
+            f"kvstore: the events of revision {revision} exceed {limit_bytes} bytes; read the keys "
+            "again and watch from a later revision, or raise --max-client-memory-bytes"
+        )
+        header = self.header(self.current)
+        watcher.stream.push_control(encoding.canceled(header, watcher.watch_id, reason))
+        watcher.stream.remove(watcher)
 
     def _end_compacted(self, watcher: Watcher, compact_revision: int) -> None:
         watcher.stream.push_control(

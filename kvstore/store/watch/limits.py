@@ -13,11 +13,6 @@ BUFFERED_RESPONSES_MAX: Final = 128
 BUFFERED_BYTES_MAX: Final = 32 * 1024**2
 """The corresponding limit in bytes, because 128 large responses could take hundreds of MiB."""
 
-BUFFERED_TOTAL_BYTES_MAX: Final = 256 * 1024**2
-"""The limit across all of a member's streams, counting shared responses once per stream. Above it,
-a stream accepts events only while its queue is empty, so each still progresses at its client's
-rate."""
-
 RESUME_AT_RESPONSES: Final = BUFFERED_RESPONSES_MAX // 2
 """A full stream resumes its watchers once its queue has drained to this length."""
 
@@ -33,6 +28,9 @@ MESSAGES_QUEUED_MAX: Final = 16_384
 """The queue length at which requests are rejected, because the client is not reading responses."""
 
 WATCHERS_PER_STREAM_MAX: Final = 100_000
+
+WATCHER_BYTES: Final = 1024
+"""The memory of a watcher and its entry in the index, without its key and range end."""
 
 ROUND_WATCHERS_MAX: Final = 512
 """The number of watchers replayed in one round, as in etcd."""

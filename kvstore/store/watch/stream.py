@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, Protocol
 
 from kvstore import errors
+from kvstore.base.memory import MemoryAccount, Reservation
 from kvstore.store.watch import encoding, limits
 from kvstore.store.watch.encoding import EncodedResponse, LazyMessage
 from kvstore.store.watch.watcher import Watcher, WatcherState
@@ -26,6 +27,10 @@ _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 _NEGATIVE_START: Final = errors.COMPACTED.message
 _TOO_MANY: Final = "etcdserver: too many watchers on one stream"
+_NO_MEMORY: Final = (
+    "kvstore: too many watchers on this member (limit {} bytes); cancel unused ones, connect to "
+    "another member, or raise --max-client-memory-bytes"
+)
 
 _AUTO_ID: Final = 0
 _FILTERS_MAX: Final = 10_000
@@ -36,7 +41,7 @@ class _Hub(Protocol):
     """The part of `WatchHub` that a stream uses."""
 
     to_wake: list[WatchStream]
-    queued_bytes: int
+    memory: MemoryAccount
     revision: int
 
     @property
@@ -65,16 +70,20 @@ class WatchStream:
         "_blocked",
         "_bytes",
         "_closed",
+        "_events",
         "_hub",
         "_next_id",
         "_notified",
         "_queue",
+        "_state",
         "_wake",
         "_watchers",
     )  # fmt: skip
 
-    def __init__(self, hub: _Hub, wake: Callable[[], None]) -> None:
+    def __init__(self, hub: _Hub, wake: Callable[[], None], client: str) -> None:
         self._hub = hub
+        self._events = hub.memory.events
+        self._state = Reservation(hub.memory.state, client)
         self._wake = wake
         self._watchers: dict[int, Watcher] = {}
         self._next_id = 0
@@ -144,7 +153,7 @@ class WatchStream:
                     break
                 taken.append(_assemble(queue.popleft()))
             self._bytes -= sum(map(len, taken))
-        self._hub.queued_bytes += self._bytes - before
+        self._events.used_bytes += self._bytes - before
         if not queue:
             self._notified = False
         if self._blocked and self._can_resume():
@@ -159,7 +168,7 @@ class WatchStream:
         for watcher in list(self._watchers.values()):
             self.remove(watcher)
         self._queue.clear()
-        self._hub.queued_bytes -= self._bytes
+        self._events.used_bytes -= self._bytes
         self._bytes = 0
         self._hub.closed(self)
 
@@ -182,18 +191,22 @@ class WatchStream:
 
     @property
     def full(self) -> bool:
-        """Whether the queue cannot accept events. A watcher with a new event then falls behind."""
+        """Whether the queue cannot accept events. A watcher with a new event then falls behind.
+
+        Once half of the account's share is used, only an empty queue accepts events, so each stream
+        still progresses at its client's rate.
+        """
         return (
             len(self._queue) >= limits.BUFFERED_RESPONSES_MAX
             or self._bytes >= limits.BUFFERED_BYTES_MAX
-            or (self._bytes > 0 and self._hub.queued_bytes >= limits.BUFFERED_TOTAL_BYTES_MAX)
+            or (self._bytes > 0 and 2 * self._events.used_bytes >= self._events.limit_bytes)
         )
 
     def push(self, response: EncodedResponse) -> None:
         """Queues a response, keeping its fragments contiguous."""
         self._queue.extend(response.messages)
         self._bytes += response.size_bytes
-        self._hub.queued_bytes += response.size_bytes
+        self._events.used_bytes += response.size_bytes
         if not self._notified:
             self._notified = True
             self._hub.to_wake.append(self)
@@ -215,6 +228,7 @@ class WatchStream:
     def remove(self, watcher: Watcher) -> None:
         """Removes a watcher and frees its ID."""
         del self._watchers[watcher.watch_id]
+        self._state.charge(-_watcher_bytes(watcher.key, watcher.end))
         if watcher.state is WatcherState.BLOCKED:
             del self._blocked[watcher]
         else:
@@ -247,6 +261,8 @@ class WatchStream:
             reason = _TOO_MANY
         elif len(create.filters) > _FILTERS_MAX:
             reason = f"kvstore: too many watch filters (limit {_FILTERS_MAX}); list each one once"
+        elif not self._reserve(_watcher_bytes(key, end)):
+            reason = _NO_MEMORY.format(self._state.share.limit_bytes)
         header = self._hub.header(self._hub.current)
         if reason:
             self.push_control(encoding.rejected(header, reason))
@@ -255,6 +271,16 @@ class WatchStream:
         self._watchers[watcher.watch_id] = watcher
         self.push_control(encoding.created(header, watcher.watch_id))
         self._hub.admit(watcher, create.start_revision)
+
+    def _reserve(self, size: int) -> bool:
+        """Reserves a watcher's memory. The member's own watchers are never rejected."""
+        state = self._state
+        if not state.client:
+            state.charge(size)
+        elif not state.try_grow(size):
+            state.share.rejections += 1
+            return False
+        return True
 
     def _free_id(self) -> int:
         while self._next_id in self._watchers:
@@ -276,6 +302,10 @@ class WatchStream:
         watchers = self._watchers.values()
         if watchers and all(watcher.settled_at(revision) for watcher in watchers):
             self.push_control(encoding.progress(self._hub.header(revision)))
+
+
+def _watcher_bytes(key: bytes, end: bytes | None) -> int:
+    return limits.WATCHER_BYTES + len(key) + len(end or b"")
 
 
 def _assemble(message: bytes | LazyMessage) -> bytes:

@@ -15,8 +15,8 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from kvstore.base.network import request_budget
-from kvstore.base.network.request_budget import REQUEST_BUDGET, SMALL_BYTES
+from kvstore.base.memory import MEMORY, SMALL_BYTES
+from kvstore.base.network import read_timeout
 from kvstore.base.network.sockets import bind_tcp
 from kvstore.errors import USER_EMPTY, EtcdError
 from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body, read_body
@@ -24,6 +24,7 @@ from kvstore.frontends.http.messages import new_application
 from kvstore.frontends.http.server import HttpServer
 from kvstore.frontends.http.websocket_limits import WebSocketLimiter
 from tests.support.event_loops import run_simulated
+from tests.support.memory import limit_share
 
 MAX_BYTES = 2 * 1024 * 1024
 
@@ -62,7 +63,7 @@ def serve(test: Callable[[aiohttp.ClientSession, str, list[str]], Awaitable[None
         async with aiohttp.ClientSession() as session:
             await test(session, f"http://127.0.0.1:{port}/", known)
         await server.stop()
-        assert REQUEST_BUDGET.bytes == 0
+        assert MEMORY.requests.used_bytes == 0
 
     run_simulated(run())
 
@@ -111,7 +112,7 @@ def test_websocket_messages_have_size_and_time_limits(monkeypatch: pytest.Monkey
         async with session.ws_connect(url) as opened:
             await opened.send_str("x" * 100_000)
             assert await opened.receive_str() == "100000"
-            monkeypatch.setattr(request_budget, "READ_TIMEOUT_S", 0.1)
+            monkeypatch.setattr(read_timeout, "READ_TIMEOUT_S", 0.1)
             await opened.ping()
             await asyncio.sleep(0.3)
             await opened.send_str("silence between messages is no harm")
@@ -121,8 +122,7 @@ def test_websocket_messages_have_size_and_time_limits(monkeypatch: pytest.Monkey
             ended = await opened.receive(timeout=20)
             assert (ended.type, ended.data) == (aiohttp.WSMsgType.CLOSE, 1013)
             assert "not received within" in ended.extra
-        monkeypatch.setattr(request_budget, "BYTES_MAX", 1000)
-        monkeypatch.setattr(request_budget, "SHARE_BYTES", 500)
+        limit_share(monkeypatch, MEMORY.requests, 1000, 500)
         async with session.ws_connect(url) as opened:
             opened._writer.transport.write(
                 b"\x81\xff" + struct.pack(">Q", 5000) + bytes(4) + b" " * 1500
@@ -150,17 +150,17 @@ def test_frames_are_tracked_under_any_fragmentation(step: int) -> None:
         ping = b"\x89\x82" + mask + b"hi"
         begun = b"\x01\xfe" + struct.pack(">H", 300) + mask + bytes(300) + ping
         ended = b"\x80\x85" + mask + b"hello"
-        before = REQUEST_BUDGET.bytes
+        before = MEMORY.requests.used_bytes
         for _ in range(3):
             for at in range(0, len(begun), step):
                 limiter.feed_data(begun[at : at + step])
-            assert 300 <= REQUEST_BUDGET.bytes - before <= 320
+            assert 300 <= MEMORY.requests.used_bytes - before <= 320
             for at in range(0, len(ended), step):
                 limiter.feed_data(ended[at : at + step])
-            assert REQUEST_BUDGET.bytes == before
+            assert MEMORY.requests.used_bytes == before
         limiter.feed_data(begun)
         limiter.feed_eof()
-        assert REQUEST_BUDGET.bytes == before
+        assert MEMORY.requests.used_bytes == before
 
     run_simulated(test())
 
@@ -184,6 +184,6 @@ def test_large_bodies_are_parsed_in_a_thread_with_a_value_limit() -> None:
         with pytest.raises(EtcdError, match="more than 100000 values"):
             await parse_body(objects, read)
         assert len(await parse_body(objects, read, releases_gil=True)) == 40_000
-        assert REQUEST_BUDGET.bytes == 0
+        assert MEMORY.requests.used_bytes == 0
 
     run_simulated(test())

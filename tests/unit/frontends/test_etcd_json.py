@@ -16,7 +16,7 @@ import pytest
 from google.protobuf import json_format
 
 from kvstore.base.metrics import Metrics
-from kvstore.base.network import request_budget
+from kvstore.base.network import read_timeout
 from kvstore.base.network.origins import OriginPolicy
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.etcd_json.api import EtcdJsonApi, find_routes
@@ -447,7 +447,7 @@ def test_bodies_are_bounded_in_size_and_time(monkeypatch: pytest.MonkeyPatch) ->
         assert (status, response["code"]) == (429, 8)
         status, response = await api.call_raw("kv/put", b" " * 1_300_000)
         assert (status, response["code"]) == (429, 8)
-        monkeypatch.setattr(request_budget, "READ_TIMEOUT_S", 0.05)
+        monkeypatch.setattr(read_timeout, "READ_TIMEOUT_S", 0.05)
         clock = asyncio.get_running_loop().time
         began = clock()
         async with api.session.post(api.url + "/v3/kv/put", data=drip()) as slow:

@@ -14,6 +14,7 @@ import pytest
 import uvloop
 from aiohttp import web
 
+from kvstore.base.memory import MEMORY
 from kvstore.frontends.http import flow_control
 from kvstore.frontends.http.fast_path import exchange_of, offer
 from kvstore.frontends.http.flow_control import RESPONSE_BUDGET, FlowControl
@@ -21,6 +22,7 @@ from kvstore.frontends.http.messages import new_application, start_stream
 from kvstore.frontends.http.server import HttpServer
 from tests.support.event_loops import on_loop
 from tests.support.in_process.fast_path import get
+from tests.support.memory import limit_share
 from tests.support.time_limits import until_async
 
 BODY = os.urandom(2 * 2**20)
@@ -30,7 +32,7 @@ Run = Callable[[Coroutine[Any, Any, None]], None]
 
 @pytest.fixture(params=[asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def run(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Run:
-    monkeypatch.setattr(flow_control, "BYTES_MAX", LIMIT)
+    limit_share(monkeypatch, MEMORY.responses, 2 * LIMIT)
     monkeypatch.setattr(flow_control, "SAMPLE_S", 0.02)
     return lambda test: request.param(asyncio.wait_for(test, 60))
 
@@ -177,7 +179,7 @@ def test_a_flood_of_clients_that_do_not_read_fails_no_reader(run: Run) -> None:
 def test_stalled_clients_are_closed_only_above_the_budget(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(flow_control, "BYTES_MAX", int(3.5 * len(BODY)))
+    limit_share(monkeypatch, MEMORY.responses, 3 * int(3.5 * len(BODY)))
     monkeypatch.setattr(flow_control, "BLOCKED_S", 0.1)
     monkeypatch.setattr(flow_control, "READING_S", 0.1)
 
@@ -198,7 +200,7 @@ def test_stalled_clients_are_closed_only_above_the_budget(
 
 
 def test_one_response_may_exceed_the_budget(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flow_control, "BYTES_MAX", 1000)
+    limit_share(monkeypatch, MEMORY.responses, 2000)
 
     async def test() -> None:
         async with serving() as connect:

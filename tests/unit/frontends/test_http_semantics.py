@@ -10,8 +10,7 @@ from types import SimpleNamespace
 import pytest
 from multidict import CIMultiDict
 
-from kvstore.base.network import request_budget
-from kvstore.base.network.request_budget import REQUEST_BUDGET, BufferReservation
+from kvstore.base.memory import MEMORY, Reservation
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.eureka.formats import JSON, XML, negotiate_format
 from kvstore.frontends.http.headers import accepts_gzip
@@ -32,12 +31,11 @@ def statuses(sock):
 
 @pytest.fixture
 def exhausted_budget():
-    reservation = BufferReservation()
-    reservation.bytes = 2 * request_budget.BYTES_MAX + 1
-    REQUEST_BUDGET.bytes += reservation.bytes
+    reservation = Reservation(MEMORY.requests)
+    reservation.charge(MEMORY.requests.limit_bytes + 1)
     yield
     reservation.release()
-    assert REQUEST_BUDGET.bytes == 0
+    assert MEMORY.requests.used_bytes == 0
 
 
 @pytest.mark.parametrize(
@@ -106,14 +104,14 @@ async def test_heads_are_charged_for_as_long_as_they_are_kept():
     async with serving_site() as site:
         for data in (LARGE[:-2], BLOCKING + LARGE, put(b"ab", "A: " + "a" * 200_000)[:-1]):
             await site.idle(sock := site.connect(data))
-            assert REQUEST_BUDGET.bytes >= 200_000
+            assert MEMORY.requests.used_bytes >= 200_000
             sock.lose()
             await site.idle(sock)
-            assert REQUEST_BUDGET.bytes == 0
+            assert MEMORY.requests.used_bytes == 0
         await site.idle(sock := site.connect(LARGE))
-        assert (statuses(sock), REQUEST_BUDGET.bytes) == ([200], 0)
+        assert (statuses(sock), MEMORY.requests.used_bytes) == ([200], 0)
         await site.idle(site.connect(put(bytes(200_001))[:-1]))
-        assert REQUEST_BUDGET.bytes == 200_000, "a body counts once"
+        assert MEMORY.requests.used_bytes == 200_000, "a body counts once"
 
 
 @pytest.mark.usefixtures("exhausted_budget")

@@ -170,7 +170,11 @@ class CatalogEndpoints:
             return {"Node": node_row(node, self._datacenter), "Services": services}
 
         return await self._reader.blocking_query(
-            req, topic_of("node", req.name), build, lambda: self._reader.node_dependencies(req.name)
+            req,
+            topic_of("node", req.name),
+            build,
+            lambda: self._reader.node_dependencies(req.name),
+            lambda: self._reader.node_bytes(req.name),
         )
 
     # ---- writes --------------------------------------------------------------------------

@@ -67,6 +67,7 @@ class HealthEndpoints:
             topic_of("checks", service.service),
             build,
             lambda: self._reader.service_dependencies(service),
+            partial(self._reader.service_bytes, service),
         )
 
     async def _node(self, req: ConsulRequest) -> ConsulResult:
@@ -78,7 +79,11 @@ class HealthEndpoints:
             return await self._list(req, [req.name] if is_visible else [], ANY_STATE, predicate)
 
         return await self._reader.blocking_query(
-            req, topic_of("node", req.name), build, lambda: self._reader.node_dependencies(req.name)
+            req,
+            topic_of("node", req.name),
+            build,
+            lambda: self._reader.node_dependencies(req.name),
+            partial(self._reader.node_bytes, req.name),
         )
 
     async def _state(self, req: ConsulRequest) -> ConsulResult:
@@ -91,7 +96,11 @@ class HealthEndpoints:
 
         depends_on = EVERYTHING if state in _HEALTHY_TOO else (FAILING, ANY_UNREPORTED)
         return await self._reader.blocking_query(
-            req, topic_of("state", state), build, lambda: depends_on
+            req,
+            topic_of("state", state),
+            build,
+            lambda: depends_on,
+            partial(self._reader.service_bytes, None) if state in _HEALTHY_TOO else None,
         )
 
     async def _list(
@@ -129,4 +138,4 @@ class HealthEndpoints:
         async def build() -> list[Row]:
             return []
 
-        return await self._reader.blocking_query(req, "nothing", build, tuple)
+        return await self._reader.blocking_query(req, "nothing", build, tuple, lambda: 0)

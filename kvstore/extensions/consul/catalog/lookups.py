@@ -14,6 +14,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, Final
 
+from kvstore.base.memory import MEMORY
 from kvstore.base.parsing import fast_json
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import (
@@ -60,6 +61,7 @@ from kvstore.registry.interface import (
     CacheSection,
     CatalogEntry,
     may_read,
+    within_account,
 )
 from kvstore.store.statemachine import UserPermissions
 
@@ -218,7 +220,8 @@ class ServiceReader:
             return [fast_json.loads(row.text) async for row in time_sliced(rows)], size
 
         depends_on = self.service_dependencies(service)
-        return list(await self._selections.load((query, definition), depends_on, select))
+        size = self._catalog.size_of(service)
+        return list(await self._selections.load((query, definition), depends_on, select, size))
 
     def near_first[T](
         self, req: ConsulRequest, items: list[T], node: Callable[[T], str]
@@ -325,9 +328,11 @@ class ServiceReader:
         topic: Topic,
         build: BuildValue,
         depends_on: Callable[[], Sequence[Hashable]] = lambda: EVERYTHING,
+        source_bytes: Callable[[], int] | None = None,
     ) -> ConsulResult:
         """Returns the response for a topic, blocking if the client's index is current. `depends_on`
-        returns the cache dependencies of what `build` reads."""
+        returns the cache dependencies of what `build` reads, and `source_bytes` the size of the
+        instances that it shows. By default, it summarizes the whole catalog."""
         if req.permissions is not None and req.permissions.rules is None:
             topic = USER_TOPICS.get(topic, topic)
         index = await self._wait(req, topic)
@@ -342,7 +347,10 @@ class ServiceReader:
         async def build_body() -> tuple[SharedBody, int]:
             return _sized(await serialize(await build(), pretty=req.has("pretty")))
 
-        body = self._cache.get(key) or await self._cache.load(key, depends_on(), build_body)
+        body = self._cache.get(key)
+        if body is None:
+            size = source_bytes() if source_bytes else self.summary_bytes()
+            body = await self._cache.load(key, depends_on(), build_body, size)
         return self._result(req, topic, index, body, self._cache.validator(key, body))
 
     def _result(
@@ -373,6 +381,18 @@ class ServiceReader:
     def service_dependencies(service: ServiceName) -> Sequence[Hashable]:
         """Returns the cache dependencies of a service's instances and their nodes."""
         return service, service_dependency(service.service)
+
+    def service_bytes(self, service: ServiceName | None) -> int:
+        """Returns the stored size of a service's instances, or of all instances."""
+        return self._catalog.size_bytes if service is None else self._catalog.size_of(service)
+
+    def node_bytes(self, name: str) -> int:
+        """Returns the stored size of a node's instances."""
+        return sum([len(entry.value) for entry in self.view.on_node(name)])
+
+    def summary_bytes(self) -> int:
+        """Estimates the part of all instances that a list of names or of failures shows."""
+        return self._catalog.size_bytes // limits.SUMMARY_DIVISOR
 
     def node_dependencies(self, name: str) -> Sequence[Hashable]:
         """Returns the cache dependencies of a node and its instances."""
@@ -421,7 +441,9 @@ class ServiceReader:
         service = self._catalog.service(query.service)
         is_simple = predicate is None and not query.pretty
         if service is None or (
-            is_simple and len(service.entries) <= limits.INLINE_RENDER_INSTANCES_MAX
+            is_simple
+            and len(service.entries) <= limits.INLINE_RENDER_INSTANCES_MAX
+            and MEMORY.responses.admits(0, service.size_bytes)
         ):
             body, size = _sized(SharedBody(renderer.body(query, renderer.matches(query))))
             if caches and service is not None:  # lookups of arbitrary names must not fill the cache
@@ -438,4 +460,6 @@ class ServiceReader:
             ]
             return _sized(SharedBody(renderer.body(query, matches)))
 
-        return await self._cache.load(query, depends_on, build) if caches else (await build())[0]
+        if caches:
+            return await self._cache.load(query, depends_on, build, service.size_bytes)
+        return (await within_account(build, service.size_bytes))[0]

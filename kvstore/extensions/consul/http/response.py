@@ -13,6 +13,7 @@ import orjson
 from aiohttp import web
 
 from kvstore.base.async_interface import shielded
+from kvstore.base.memory import CLIENT, MEMORY, Reservation
 from kvstore.errors import USER_EMPTY, Code, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.http.request import ConsulRequest
@@ -55,11 +56,14 @@ class SharedBody:
                 self._zipped = gzip_body(self.raw)
             else:
                 if self._compression is None:
-                    self._compression = asyncio.ensure_future(
-                        asyncio.to_thread(gzip_body, self.raw)
-                    )
+                    self._compression = asyncio.ensure_future(self._compress())
                 self._zipped = await shielded(self._compression)
         return self._zipped
+
+    async def _compress(self) -> bytes:
+        with Reservation(MEMORY.responses, CLIENT.get()) as reservation:
+            reservation.charge(len(self.raw))
+            return await asyncio.to_thread(gzip_body, self.raw)
 
 
 class ConsulResult:

@@ -7,14 +7,17 @@ from http import HTTPStatus
 from typing import Final
 
 from kvstore.base.audit_notes import note
+from kvstore.base.result_meter import has_task_reservation, reserve_for_task
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.catalog.lookups import serialize
+from kvstore.extensions.consul.catalog.lookups import joined, serialize
+from kvstore.extensions.consul.catalog.service_rows import json_item
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, SharedBody, bytes_of, json_body
 from kvstore.extensions.consul.kv.operations import DeniedError, InvalidOperationError, KvOperation
 from kvstore.extensions.consul.kv.store import MISSING, KeyStore
 from kvstore.extensions.consul.kv.watches import KeyWatches, RevisionedResult
 from kvstore.extensions.consul.model.keys import key_text
+from kvstore.extensions.consul.storage import result_meter
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
@@ -77,6 +80,7 @@ class KvEndpoints:
         if not entries:
             return revision, MISSING
         (entry,) = entries
+        await reserve_for_task(limits.RESULT_COPIES * len(entry.value))
         if req.has("raw"):
             result = ConsulResult(body=entry.value, content_type="text/plain", headers=_SANDBOX)
         else:
@@ -85,12 +89,15 @@ class KvEndpoints:
         return revision, result
 
     async def _tree(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
-        with self._store.read_budget() as take:
-            revision, entries, _ = await self._store.tree(prefix, take)
-            if not entries:
-                return revision, MISSING
-            rows = [entry.to_json() async for entry in time_sliced(entries)]
-            return revision, ConsulResult(body=await serialize(rows, pretty=req.has("pretty")))
+        meter, pretty = result_meter(), req.has("pretty")
+        revision, entries, _ = await self._store.tree(prefix, meter)
+        if not entries:
+            return revision, MISSING
+        rows = [json_item(each.to_json(), pretty=pretty) async for each in time_sliced(entries)]
+        del entries  # so that only the rows and their join are in memory together
+        body = await joined(rows, pretty=pretty)
+        meter.keep(len(body.raw))
+        return revision, ConsulResult(body=body)
 
     async def _names(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
         separator = bytes_of(req.text("separator") or req.text("seperator"))
@@ -102,10 +109,12 @@ class KvEndpoints:
         if is_short and size <= limits.JOINED_INLINE_BYTES_MAX and not req.has("pretty"):
             body = json_body([key_text(each) for each in keys if each], pretty=False)
             return revision, ConsulResult(body=SharedBody(body))
-        with self._store.read_budget() as charge:
-            charge(size)
-            names = [key_text(each) async for each in time_sliced(keys) if each]
-            return revision, ConsulResult(body=await serialize(names, pretty=req.has("pretty")))
+        if not has_task_reservation():  # the keys are from the index
+            await reserve_for_task(
+                limits.RESULT_COPIES * (size + limits.LISTED_KEY_BYTES * len(keys))
+            )
+        names = [key_text(each) async for each in time_sliced(keys) if each]
+        return revision, ConsulResult(body=await serialize(names, pretty=req.has("pretty")))
 
     # ---- writing -------------------------------------------------------------------------
 

@@ -17,14 +17,14 @@ omit keys that the client may not read.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
 from kvstore.base.audit_notes import CURRENT, note_change, note_error, note_kind
 from kvstore.base.protobuf_wire import bytes_field, int_field, varint
-from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
+from kvstore.base.result_meter import ResultMeter, reserve_for_task
+from kvstore.errors import PERMISSION_DENIED, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer, is_record_visible
 from kvstore.extensions.consul.catalog.lookups import joined
@@ -72,6 +72,7 @@ from kvstore.extensions.consul.storage import (
     quota_cost,
     read_pages,
     read_ranges,
+    result_meter,
     unchanged_since,
     write_encoded,
 )
@@ -85,18 +86,12 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.registry.interface import PRINCIPAL, ConflictError, WritePath
+from kvstore.store.node.interface import read_metered
 from kvstore.store.statemachine import Job, StateView, run
 from kvstore.store.statemachine.auth.acl import Access
 
-ChargeBytes = Callable[[int], None]
-"""Accounts for a number of bytes read. Raises if the budget is exceeded."""
 MISSING: Final = ConsulResult(status=404, body=b"", content_type="")
 _ANY_KEY: Final[Callable[[bytes], bool]] = bool  # no key is empty
-_READ_BUDGET_EXCEEDED: Final = EtcdError(
-    Code.RESOURCE_EXHAUSTED,
-    "the prefix holds too much data, or other large reads are in progress; read narrower prefixes "
-    "one at a time",
-)
 
 
 class ReadResult(NamedTuple):
@@ -139,8 +134,6 @@ class KeyStore:
         self._prefix = kv_prefix(context)
         self._delays = delays
         self.index = KeyIndex(context.node, self._prefix)
-        self._bytes_in_use = 0
-        """Total bytes held by prefix reads in progress."""
 
     # ---- reading ---------------------------------------------------------------------------
 
@@ -176,23 +169,6 @@ class KeyStore:
         ):
             return _ANY_KEY
         return lambda key: is_record_visible(permissions, "key", key[cut:], key)
-
-    @contextmanager
-    def read_budget(self) -> Iterator[ChargeBytes]:
-        """Limits the total size of concurrent prefix reads."""
-        charged = 0
-
-        def charge(size: int) -> None:
-            nonlocal charged
-            charged += size
-            self._bytes_in_use += size
-            if self._bytes_in_use > limits.PREFIX_READS_BYTES_MAX:
-                raise _READ_BUDGET_EXCEEDED
-
-        try:
-            yield charge
-        finally:
-            self._bytes_in_use -= charged
 
     def indexed_key(self, key: bytes) -> RevisionedResult | None:
         """Returns the JSON of one key from the index, or None if the index does not have it."""
@@ -230,9 +206,8 @@ class KeyStore:
             return revision, MISSING
         if size <= limits.PAGE_BYTES:
             return revision, ConsulResult(body=SharedBody(b"".join([b"[", b",".join(texts), b"]"])))
-        with self.read_budget() as charge:
-            charge(sum(map(len, texts)))
-            return revision, ConsulResult(body=await joined(texts, pretty=False))
+        await reserve_for_task(size)
+        return revision, ConsulResult(body=await joined(texts, pretty=False))
 
     async def prepare_reads(self, operations: Sequence[KvOperation], *, stale: bool) -> bool:
         """Catches up for a read-only transaction, unless it may be `stale`. Returns False
@@ -292,9 +267,9 @@ class KeyStore:
 
         return ReadResult(revision, () if entry is None else (entry,), is_current)
 
-    async def tree(self, prefix: bytes, charge: ChargeBytes) -> ReadResult:
+    async def tree(self, prefix: bytes, meter: ResultMeter) -> ReadResult:
         """Returns the local entries with a prefix that the client may read, sorted by key."""
-        revision, found = await self._tree(prefix, charge)
+        revision, found = await meter.build(partial(self._tree, prefix, meter))
         return ReadResult(revision, [each.entry for each in found.values() if each.entry])
 
     async def names(self, prefix: bytes, separator: bytes) -> tuple[int, list[bytes]]:
@@ -306,13 +281,12 @@ class KeyStore:
         revision, keys = self._node.revision, self.index.under(start)
         if keys is None and separator:
             job = partial(_first_keys, start, separator, may_read)
-            revision, keys = await self._node.kv.read_async(job, linearizable=False)
+            revision, keys = await read_metered(
+                self._node.kv, job, copies=limits.RESULT_COPIES, linearizable=False
+            )
         if keys is None:
-            keys = []
-            with self.read_budget() as charge:
-                async for at, kvs in read_pages(self._node, start, charge, keys_only=True):
-                    revision = at
-                    keys += [kv.key for kv in kvs]
+            meter = result_meter()
+            revision, keys = await meter.build(partial(self._keys, start, meter))
         names: list[bytes] = []
         may_read = self._may_read()
         async for key in time_sliced(keys):
@@ -322,8 +296,16 @@ class KeyStore:
                 names.append(name)
         return revision, names
 
+    async def _keys(self, start: bytes, meter: ResultMeter) -> tuple[int, list[bytes]]:
+        revision = self._node.revision
+        keys: list[bytes] = []
+        async for at, kvs in read_pages(self._node, start, meter, keys_only=True):
+            revision = at
+            keys += [kv.key for kv in kvs]
+        return revision, keys
+
     async def _tree(
-        self, prefix: bytes, charge: ChargeBytes, *, revision: int = 0
+        self, prefix: bytes, meter: ResultMeter, *, revision: int = 0
     ) -> tuple[int, dict[bytes, StoredEntry]]:
         """Reads all keys with a prefix at a single revision."""
         found: dict[bytes, StoredEntry] = {}
@@ -331,12 +313,12 @@ class KeyStore:
         locks: dict[bytes, StoredValue] = {}
         at = revision
         async for newest, kvs in read_pages(
-            self._node, self._prefix + prefix, charge, revision=revision
+            self._node, self._prefix + prefix, meter, revision=revision
         ):
             at = revision or newest
             if notes is None:
-                notes = await self._read_auxiliary(NOTES, prefix, charge, at)
-                locks = await self._read_auxiliary(LOCKS, prefix, charge, at)
+                notes = await self._read_auxiliary(NOTES, prefix, meter, at)
+                locks = await self._read_auxiliary(LOCKS, prefix, meter, at)
             may_read = self._may_read()
             for kv in [each for each in kvs if may_read(each.key)]:
                 key = kv.key.removeprefix(self._prefix)
@@ -344,9 +326,9 @@ class KeyStore:
         return at, found
 
     async def _read_auxiliary(
-        self, start: bytes, prefix: bytes, charge: ChargeBytes, revision: int
+        self, start: bytes, prefix: bytes, meter: ResultMeter, revision: int
     ) -> dict[bytes, StoredValue]:
-        pages = read_pages(self._node, start + prefix, charge, revision=revision)
+        pages = read_pages(self._node, start + prefix, meter, revision=revision)
         return {kv.key[len(start) :]: stored_value(kv) async for _, kvs in pages for kv in kvs}
 
     # ---- writing -------------------------------------------------------------------------
@@ -381,7 +363,11 @@ class KeyStore:
                 linearizable = not term
             if linearizable and not caught_up:
                 await self._node.linearize()
-            revision, pending = await self._read_state(operations)
+            if verbs.isdisjoint(RETURNS_VALUE):
+                revision, pending = await self._read_state(operations, None)
+            else:
+                meter = result_meter()
+                revision, pending = await meter.build(partial(self._read_state, operations, meter))
             # The read may have caught up with a change to users.
             if self._node.users.state is not auth and self._denied(operations):
                 raise PERMISSION_DENIED
@@ -460,8 +446,11 @@ class KeyStore:
                 denied.append((position, DeniedError(to_api_error(error).text)))
         return denied
 
-    async def _read_state(self, operations: Sequence[KvOperation]) -> tuple[int, PendingKeys]:
-        """Reads all the local state that the operations refer to."""
+    async def _read_state(
+        self, operations: Sequence[KvOperation], meter: ResultMeter | None
+    ) -> tuple[int, PendingKeys]:
+        """Reads all the local state that the operations refer to. Operations that return values
+        need a `meter`."""
         keys = {each.key: None for each in operations if each.verb not in TREES}
         sessions = {
             each.session: None for each in operations if each.verb in ("lock", "check-session")
@@ -494,10 +483,12 @@ class KeyStore:
         }
         delayed = {key for key in locked if self._delays.is_delayed(key, next(rest))}
         auxiliary_prefixes = {each for each in prefixes if next(rest)}
-        if trees := [each.key for each in operations if each.verb == "get-tree"]:
-            with self.read_budget() as charge:
-                for tree in trees:
-                    found.update((await self._tree(tree, charge, revision=revision))[1])
+        if meter is not None:
+            # Each operation has its own copy in the response.
+            entries = [found[each.key].entry for each in operations if each.verb not in TREES]
+            meter.add(sum([len(each.value) for each in entries if each is not None]))
+            for tree in [each.key for each in operations if each.verb == "get-tree"]:
+                found.update((await self._tree(tree, meter, revision=revision))[1])
         if self._authenticator.enabled:
             async for key, stored in time_sliced(found.items()):
                 found[key] = self._without_undeletable(key, stored)

@@ -20,8 +20,8 @@ from urllib.parse import quote, unquote, urlencode
 from aiohttp import web
 
 from kvstore import __version__
-from kvstore.base.async_interface import BufferReservation
 from kvstore.base.bounded_cache import BoundedCache
+from kvstore.base.memory import MEMORY, Reservation
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import agent as member_api
 from kvstore.extensions.consul import limits
@@ -179,7 +179,7 @@ class LocalApi(HttpApi):
             wait_s=req.requested_wait_s() if req.index else 0.0,
             timeout_s=limits.WAIT_MAX_S if is_snapshot else limits.RESPONSE_TIMEOUT_S,
         )
-        reservation = BufferReservation()
+        reservation = Reservation(MEMORY.requests)
         try:
             reservation.resize(len(body))  # it is kept for a retry
             async with self._members.send(forwarded) as connection:

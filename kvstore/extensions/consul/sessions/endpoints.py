@@ -31,7 +31,7 @@ from kvstore.extensions.consul.model.keys import (
     prefix_end,
 )
 from kvstore.extensions.consul.sessions.checks import SessionChecks
-from kvstore.extensions.consul.storage import Leases, Ranges, read_ranges, read_values
+from kvstore.extensions.consul.storage import Leases, Ranges, read_listing, read_values
 from kvstore.frontends.grpc.interface import put_op
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import Render, ServerContext, offer_callback
@@ -205,8 +205,8 @@ class SessionEndpoints:
 
     async def _read(self, req: ConsulRequest, ranges: Ranges, node: str) -> RevisionedResult:
         """Returns the sessions visible to the client, optionally only those of one node."""
-        requests = [RangeRequest(key=key, range_end=end) for key, end in ranges]
-        revision, (result,) = await read_ranges(self._node, requests, stale=True)
+        ((key, end),) = ranges
+        revision, result = await read_listing(self._node, RangeRequest(key=key, range_end=end))
         sessions = []
         permissions = self._context.authenticator.permissions()
         async for kv in time_sliced(result.kvs):

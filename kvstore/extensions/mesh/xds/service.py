@@ -160,7 +160,7 @@ class _Session:
 
     @property
     def accepting(self) -> bool:
-        return self._stream is not None
+        return self._stream is not None and self._stream.accepts_requests
 
     def received(self, payload: bytes) -> None:
         assert self._stream is not None

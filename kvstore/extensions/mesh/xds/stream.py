@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Final, NamedTuple, Protocol
 
 from kvstore.base.async_interface import Backoff
+from kvstore.base.memory import MEMORY, Reservation
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.envoy.names import EDGE, INBOUND, PROXY
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient, with_announced_upstreams
@@ -23,6 +24,7 @@ from kvstore.extensions.mesh.xds.delta import DeltaRequest, DeltaSession
 from kvstore.extensions.mesh.xds.dependencies import VisibleResource
 from kvstore.extensions.mesh.xds.messages import (
     NAMES_MAX,
+    OTHER_BYTES_MAX,
     SECRET,
     TOO_MANY_NAMES,
     ClientInfo,
@@ -38,6 +40,10 @@ from kvstore.model.interface import ServiceName
 
 PORT_RETRY_MIN_S: Final = 1.0
 """Time until a gateway first tries again to open a port. It doubles with each attempt."""
+
+_SUBSCRIPTION_BYTES: Final = 512
+"""The memory of a subscription to a resource, without its name."""
+_REPLIES_MAX: Final = 128
 
 _LOG = logging.getLogger(__name__)
 
@@ -128,6 +134,10 @@ class XdsStream:
         """The revision and contents of the last response of each type."""
         self.nack_sources: dict[Reference, tuple[str, ...]] = {}
         """The mesh resources from which each NACKed xDS resource was generated."""
+        self._state = Reservation(MEMORY.state, self.peer)
+        self._name_bytes: dict[str, int] = {}
+        """The length of the longest name that the client has requested, by type."""
+        self._node_bytes = 0
         self._replies: deque[bytes] = deque()
         self._secrets: deque[str] = deque()
         """The requested secrets, whose responses are encoded when they can be sent."""
@@ -147,11 +157,13 @@ class XdsStream:
             if parsed.client is None:
                 raise EtcdError(Code.INVALID_ARGUMENT, "discovery: the first request has no node")
             self.client = parsed.client
+            self._node_bytes = min(len(payload), OTHER_BYTES_MAX)
             self._needs_inbound = bool(parsed.client.node.inbound or parsed.client.node.gateway)
             self._check_identity()
         request = parsed.request
         if request is None:
             self._handle_other_type(parsed)
+            self._reserve(SECRET, parsed.names)
             return
         if request.kind is not _ENDPOINTS:
             self._learn(request.kind, parsed.names)
@@ -170,8 +182,25 @@ class XdsStream:
             self._on_ack(request.kind, nacks)
         if len(state.named) > NAMES_MAX:
             raise TOO_MANY_NAMES
+        if parsed.names or not self._state.size_bytes:
+            self._reserve(request.kind, parsed.names)
         if session.has_pending:
             self._wake()
+
+    @property
+    def accepts_requests(self) -> bool:
+        """False while the client has to read responses before it may send more requests."""
+        return len(self._replies) + len(self._secrets) < _REPLIES_MAX
+
+    def _reserve(self, kind: str, names: Iterable[str]) -> None:
+        """Reserves the memory of the subscriptions, before their resources are built. Raises
+        EtcdError."""
+        longest = self._name_bytes
+        longest[kind] = max(longest.get(kind, 0), max(map(len, names), default=0))
+        size = self._node_bytes + len(self._secrets) * longest.get(SECRET, 0)
+        for each, state in self.session.states.items():
+            size += len(state.named) * (_SUBSCRIPTION_BYTES + longest.get(each, 0))
+        self._state.resize(size)
 
     def _learn(self, kind: ResourceType, names: Iterable[str]) -> None:
         """Infers more about the client from the names that it requests. Raises EtcdError."""
@@ -409,6 +438,7 @@ class XdsStream:
     def close(self) -> None:
         """Releases all subscriptions after the client has disconnected."""
         self.closed = True
+        self._state.release()
         if self._port_retry:
             self._port_retry.cancel()
         entries = (*self._entries.values(), *self._previous.values())

@@ -17,7 +17,6 @@ from typing import Final, cast
 
 from kvstore.base.tasks import poll_until
 from kvstore.frontends.grpc.http2 import frames, limits
-from kvstore.frontends.grpc.http2.buffer_accounting import BufferUsage
 from kvstore.frontends.grpc.http2.connection import Connection
 from kvstore.frontends.grpc.http2.dispatch import Dispatcher
 
@@ -58,7 +57,6 @@ class ServerState:
         self.keepalive_timeout_s = keepalive_timeout_s
         self.min_ping_s = min_ping_s
         self.http1 = http1
-        self.usage = BufferUsage()
         self.sockets: set[ClientSocket] = set()
         self.delayed_hosts: set[str] = set()
         """The hosts of the clients that were just redirected."""
@@ -83,10 +81,10 @@ class ServerState:
             self.loop.call_later(limits.REDIRECT_S, self.delayed_hosts.discard, host)
 
     def _sweep(self) -> None:
-        """Expires slow requests, and reschedules itself while any client is connected."""
+        """Sweeps all connections, and reschedules itself while any client is connected."""
         self._sweep_timer = None
         for client in list(self.sockets):
-            client.expire_slow_requests()
+            client.sweep()
         if self.sockets:
             self._sweep_timer = self.loop.call_later(limits.SLOW_SWEEP_S, self._sweep)
 
@@ -284,7 +282,6 @@ class ClientSocket(asyncio.Protocol):
             on_output=self._mark,
             max_streams=server.max_streams,
             min_ping_s=server.min_ping_s,
-            usage=server.usage,
         )
         self._connection.on_redirect = server.delay
         self._connection.extra_info = transport.get_extra_info
@@ -408,11 +405,10 @@ class ClientSocket(asyncio.Protocol):
             self._connection.drain()
             self.flush()
 
-    def expire_slow_requests(self) -> None:
-        """Fails the calls whose requests have exceeded the read timeout."""
-        if self._connection is not None and self._connection.unfinished:
-            self._connection.expire_slow_requests()
-            self.flush()
+    def sweep(self) -> None:
+        """See `Connection.sweep`."""
+        if self._connection is not None:
+            self._connection.sweep()
 
     def fail_calls(self) -> None:
         """Fails all open calls and closes the connection."""

@@ -13,10 +13,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
-from kvstore.base.network.request_budget import REQUEST_BUDGET
+from kvstore.base.memory import MEMORY, Reservation
 from kvstore.errors import TOO_MANY_REQUESTS
 from kvstore.frontends.grpc.http2 import frames, limits, responses
-from kvstore.frontends.grpc.http2.buffer_accounting import BufferUsage
 from kvstore.frontends.grpc.http2.errors import ErrorCode, Http2Error
 from kvstore.frontends.grpc.http2.flow import DEFAULT_WINDOW, MAX_WINDOW, ReceiveWindow
 from kvstore.frontends.grpc.http2.frames import Setting
@@ -78,9 +77,8 @@ class Connection(Output):
         on_output: Callable[[], None],
         max_streams: int = limits.STREAMS_PER_CONNECTION,
         min_ping_s: float = 0.0,
-        usage: BufferUsage | None = None,
     ) -> None:
-        super().__init__(on_output, usage)
+        super().__init__(on_output, peer)
         self._factory = factory
         self.clock = clock
         self.peer = peer
@@ -91,7 +89,11 @@ class Connection(Output):
         """The user name in the client certificate, or None if certificate authentication is not in
         use."""
         self._max_streams = min(max_streams, limits.STREAMS_PER_CONNECTION)
-        self.buffered_bytes = 0
+        self._state = Reservation(MEMORY.state, peer)
+        self._reserved_streams = limits.STREAMS_PER_RESERVATION
+        self._header_bytes = 0
+        """The memory of the largest headers so far that streams do not share."""
+        self.buffered = Reservation(MEMORY.requests, peer)
         """Request bytes buffered across all streams, either in incomplete messages or not yet
         read."""
         self.unfinished: dict[int, _PartialMessage] = {}
@@ -223,6 +225,7 @@ class Connection(Output):
         self.finished = True
         self._handlers = {}  # bound methods, which form reference cycles
         self.lost()
+        self._state.release()
 
     def drain(self, reason: str = "server is shutting down") -> None:
         """Starts a graceful shutdown: rejects new streams and lets open ones continue."""
@@ -249,8 +252,33 @@ class Connection(Output):
 
     def add_buffered(self, count: int) -> None:
         """Adds `count` to the number of buffered request bytes."""
-        self.buffered_bytes += count
-        REQUEST_BUDGET.bytes += count
+        self.buffered.charge(count)
+
+    @property
+    def exceeds_request_limit(self) -> bool:
+        """Whether the client must not send more of its incomplete requests."""
+        size = self.buffered.size_bytes
+        return size > limits.BUFFERED_REQUEST_BYTES or not self.buffered.share.admits(size)
+
+    def sweep(self) -> None:
+        """Fails slow requests and stalled responses, and returns the memory of closed streams."""
+        self.expire_slow_requests()
+        self.reset_stalled(self.clock())
+        if self._state.size_bytes:
+            self._reserve_streams()
+
+    def _reserve_streams(self) -> bool:
+        """Adjusts the reservation to the open streams and a few more. Returns False if the member
+        has no memory for that."""
+        step = limits.STREAMS_PER_RESERVATION
+        count = len(self.streams) // step * step
+        more = count * (limits.STREAM_BYTES + self._header_bytes) - self._state.size_bytes
+        if more <= 0:
+            self._state.charge(more)
+        elif not self._state.try_grow(more):
+            return False
+        self._reserved_streams = count + step
+        return True
 
     def expire_slow_requests(self) -> None:
         """Fails the calls whose requests have exceeded the read timeout."""
@@ -349,7 +377,13 @@ class Connection(Output):
         ):
             self._reject(flags, stream_id, request)
             return
-        if self.queued_bytes and self.congested:
+        if self.blocked and self.congested:
+            self.unsent.share.rejections += 1
+            self._reject(flags, stream_id, _OVERLOADED)
+            return
+        self._header_bytes = max(self._header_bytes, request.unshared_bytes)
+        if len(self.streams) >= self._reserved_streams and not self._reserve_streams():
+            self._state.share.rejections += 1
             self._reject(flags, stream_id, _OVERLOADED)
             return
         stream = self._factory.open(self, stream_id, request, timeout_s)

@@ -40,7 +40,7 @@ class _RawSender(Sender):
         if self.done or not size:
             return size
         self._queue.extend(each for each in messages if each)
-        self._enqueued(size)
+        self._enqueued(size, 0)
         return size
 
     def _close(self) -> None:
@@ -96,7 +96,7 @@ class Http1BridgeStream(SendingStream):
             return
         self._buffered_bytes += size
         self._connection.add_buffered(size)
-        if self._connection.usage.exceeds_request_limit(self._connection.buffered_bytes):
+        if self._connection.exceeds_request_limit:
             self._connection.reset(self._stream_id, ErrorCode.ENHANCE_YOUR_CALM)
             return
         self._body_bytes += len(payload)

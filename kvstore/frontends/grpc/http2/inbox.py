@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.base.network.request_budget import read_timeout_s
+from kvstore.base.network.read_timeout import read_timeout_s
 from kvstore.errors import TOO_MANY_REQUESTS, EtcdError
 from kvstore.frontends.grpc.http2 import limits
 from kvstore.frontends.grpc.http2.compression import decompress
@@ -91,7 +91,8 @@ class Inbox:
             connection.unfinished[self._stream_id] = self
             self._since = connection.clock()
         connection.add_buffered(len(payload))
-        if connection.usage.exceeds_request_limit(connection.buffered_bytes):
+        if connection.exceeds_request_limit:
+            connection.buffered.share.rejections += 1
             raise TOO_MANY_REQUESTS
         return True
 

@@ -14,21 +14,30 @@ BUFFERED_REQUEST_BYTES = 64 * 1024 * 1024
 
 QUEUED_BYTES = 128 * 1024 * 1024
 """Maximum response bytes per connection blocked by flow control or the socket. Further calls are
-rejected, but the response that crosses the limit is still sent."""
+rejected, but the response that crosses the limit is still sent. Messages that the member's account
+regards as large do not count, because they have waited for their memory."""
 
 SMALL_RESPONSE_BYTES = 4096
 """Responses up to this size are queued even on a congested connection, because they may confirm a
 write. Larger ones are replaced with an error."""
 
-SERVER_QUEUED_BYTES = 512 * 1024 * 1024
-"""Maximum queued response bytes across all connections. `kvstore.base.network.request_budget`
-limits buffered requests."""
-
 SHARE_BYTES = 1024 * 1024
-"""Bytes that a connection may queue even when the server-wide limit is reached."""
+"""Bytes that a connection may queue even when the account's share for responses is overdrawn."""
 
-SLOW_SWEEP_S = 5.0
-"""Interval between checks for requests that have exceeded the read timeout."""
+STALLED_S = 10.0
+"""The time after which a stream whose client does not read is reset, if others lack memory."""
+
+STREAM_BYTES = 4096
+"""The memory of an open stream and its handler, without large headers or a large request."""
+
+STREAMS_PER_RESERVATION = 16
+"""Streams are reserved this many at a time. The first ones of a connection need no reservation."""
+
+HEADER_FIELD_BYTES = 128
+"""The memory of a parsed header field, in addition to its name and value."""
+
+SLOW_SWEEP_S = 2.5
+"""Interval between checks for requests that have exceeded the read timeout, and stalled streams."""
 
 STREAMS_PER_CONNECTION = 65_536
 """Maximum concurrent streams per connection. It is advertised, so clients wait instead of failing.

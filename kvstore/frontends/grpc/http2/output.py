@@ -13,8 +13,8 @@ from enum import IntEnum
 from itertools import islice
 from typing import Protocol
 
+from kvstore.base.memory import MEMORY, SMALL_BYTES, Reservation
 from kvstore.frontends.grpc.http2 import frames, limits, responses
-from kvstore.frontends.grpc.http2.buffer_accounting import BufferUsage
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.flow import DEFAULT_WINDOW
 from kvstore.frontends.grpc.http2.headers import ZERO_TABLE_SIZE
@@ -73,9 +73,14 @@ class Output:
     """The write side of a connection. `on_output` is called when output is produced and no flush is
     already due."""
 
-    def __init__(self, on_output: Callable[[], None], usage: BufferUsage | None = None) -> None:
+    def __init__(self, on_output: Callable[[], None], peer: str = "") -> None:
         self._on_output = on_output
-        self.usage = usage or BufferUsage()
+        self.unsent = Reservation(MEMORY.responses, peer)
+        """The messages, across all streams, that have not been sent in full."""
+        self.blocked: dict[int, int] = {}
+        """The streams with such messages, and the size of each one's messages."""
+        self.stalled: dict[int, float] = {}
+        """The time since which each of those has been seen to make no progress."""
         self.streams: dict[int, Stream] = {}
         """Streams that can still send or receive."""
         self.out: list[bytes | memoryview] = []
@@ -84,7 +89,7 @@ class Output:
         self.initial_window = DEFAULT_WINDOW
         """The connection's send window and the initial send window of a new stream."""
         self.queued_bytes = 0
-        """Response bytes, across all streams, blocked by flow control."""
+        """The part of `unsent` that is not in large messages."""
         self.paused = False
         """Whether the socket's write buffer is full. Set by the socket's owner."""
         self.decompressed_bytes = 0
@@ -151,7 +156,10 @@ class Output:
     def congested(self) -> bool:
         """Whether so many response bytes are queued for this client that new calls must be
         rejected."""
-        return self.usage.exceeds_response_limit(self.queued_bytes)
+        unsent = self.unsent
+        return self.queued_bytes > limits.QUEUED_BYTES or (
+            unsent.size_bytes > limits.SHARE_BYTES and unsent.share.is_overdrawn
+        )
 
     @property
     def decompression_exhausted(self) -> bool:
@@ -159,10 +167,21 @@ class Output:
         wait."""
         return self.decompressed_bytes > limits.DECOMPRESSED_BYTES
 
-    def queue(self, count: int) -> None:
-        """Adds `count`, which may be negative, to the number of queued response bytes."""
-        self.queued_bytes += count
-        self.usage.queued_bytes += count
+    def queue(self, count: int, large_count: int) -> None:
+        """Charges `count` bytes of messages, of which `large_count` are in large ones. Both are
+        negative once the messages are gone."""
+        self.queued_bytes += count - large_count
+        self.unsent.charge(count)
+
+    def reset_stalled(self, now: float) -> None:
+        """Resets the streams whose clients have stopped reading, if others lack that memory."""
+        for stream_id, size in list(self.blocked.items()):
+            if now - self.stalled.setdefault(stream_id, now) < limits.STALLED_S:
+                continue
+            # A stalled stream also keeps the events that are queued behind it.
+            if (size > SMALL_BYTES and self.unsent.share.is_contended) or MEMORY.events.is_full:
+                self.unsent.share.evictions += 1
+                self.reset(stream_id, ErrorCode.ENHANCE_YOUR_CALM)
 
     @property
     def sent(self) -> int:

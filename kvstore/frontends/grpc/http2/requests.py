@@ -42,7 +42,15 @@ class Request:
     """Parsed request headers, without the deadline. Calls with identical headers share one
     instance."""
 
-    __slots__ = ("content_length", "encoding", "head", "metadata", "method", "rejection")
+    __slots__ = (
+        "content_length",
+        "encoding",
+        "head",
+        "metadata",
+        "method",
+        "rejection",
+        "unshared_bytes",
+    )
 
     def __init__(
         self,
@@ -66,6 +74,8 @@ class Request:
         self.rejection = rejection
         """The response header block for a rejected request. Empty for a malformed request, which
         causes a stream error."""
+        self.unshared_bytes = 0
+        """The memory of headers that are too large for calls to share them."""
 
 
 RequestAndTimeout = tuple[Request, float | None]
@@ -138,10 +148,13 @@ class RequestReader:
         request = self._cache.get(fields)
         if request is None:
             request = self._interpret(fields)
-            if sum(len(name) + len(value) for name, value in fields) <= limits.REQUEST_CACHE_BYTES:
+            size = sum(len(name) + len(value) for name, value in fields)
+            if size <= limits.REQUEST_CACHE_BYTES:
                 if len(self._cache) >= limits.REQUEST_CACHE_ENTRIES:
                     self._cache.clear()
                 self._cache[fields] = request
+            elif request.method is not None:
+                request.unshared_bytes = size + len(fields) * limits.HEADER_FIELD_BYTES
         return request, timeout_s
 
     def _interpret(self, fields: tuple[Field, ...]) -> Request:

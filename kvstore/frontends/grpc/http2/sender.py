@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvstore.errors import EtcdError
@@ -27,6 +27,7 @@ class Sender:
     __slots__ = (
         "_connection",
         "_final_block",
+        "_held",
         "_offset",
         "_queue",
         "_stream_id",
@@ -52,6 +53,8 @@ class Sender:
         self.done = False
         """Whether END_STREAM was sent or the client has disconnected."""
         self._queue: deque[bytes] = deque()
+        self._held = 0
+        """The size of `_queue`. A message stays in memory until its last byte is sent."""
         self._offset = 0
         self._final_block: bytes | None = None
 
@@ -92,13 +95,31 @@ class Sender:
             self._queue.append(pack(0, len(message)))
             if message:
                 self._queue.append(message)
-        self._enqueued(total)
+        self._enqueued(total, self._large_bytes(messages, size))
         return size
 
-    def _enqueued(self, count: int) -> None:
+    def _large_bytes(self, messages: Iterable[bytes], size: int) -> int:
+        """Returns how many of the `size` bytes of `messages` are in large ones."""
+        modest = self._connection.unsent.share.modest_bytes
+        if size <= modest:
+            return 0
+        return sum([len(each) for each in messages if len(each) > modest])
+
+    def _hold(self, count: int, large_count: int) -> None:
+        """Charges or returns the memory of whole messages; see `Output.queue`."""
+        connection = self._connection
+        self._held += count
+        if self._held:
+            connection.blocked[self._stream_id] = self._held
+        else:
+            connection.blocked.pop(self._stream_id, None)
+            connection.stalled.pop(self._stream_id, None)
+        connection.queue(count, large_count)
+
+    def _enqueued(self, count: int, large_count: int) -> None:
         """Accounts for bytes that were added to the queue, and sends them if none are ahead."""
         self.queued += count
-        self._connection.queue(count)
+        self._hold(count, large_count)
         if self.queued == count:
             self._write(min(self.capacity(), limits.ITERATION_BYTES))
 
@@ -171,13 +192,15 @@ class Sender:
             self._clear_queue()
 
     def _clear_queue(self) -> None:
-        self._connection.queue(-self.queued)
+        self._hold(-self._held, -self._large_bytes(self._queue, self._held))
         self.queued = 0
         self._queue.clear()
 
     def _write(self, budget: int) -> None:
         """Sends DATA of at most `budget` bytes."""
         budget = min(budget, self.queued)
+        if budget > 0 and self._connection.stalled:
+            self._connection.stalled.pop(self._stream_id, None)
         while budget > 0:
             length = min(budget, MAX_FRAME)
             self._write_frame(length)
@@ -187,17 +210,20 @@ class Sender:
         connection, queue = self._connection, self._queue
         self.delta -= length
         self.queued -= length
-        connection.queue(-length)
         connection.sent_data(length)
         out = connection.out
         out.append(data_head(length, self._stream_id))
         offset = self._offset
+        modest = connection.unsent.share.modest_bytes
+        sent = large = 0
         while length:
             chunk = queue[0]
             remaining = len(chunk) - offset
             if remaining <= length:
                 out.append(memoryview(chunk)[offset:] if offset else chunk)
                 queue.popleft()
+                sent += len(chunk)
+                large += len(chunk) if len(chunk) > modest else 0
                 offset = 0
                 length -= remaining
             else:
@@ -205,6 +231,8 @@ class Sender:
                 offset += length
                 length = 0
         self._offset = offset
+        if sent:
+            self._hold(-sent, -large)
 
     def _close(self) -> None:
         assert self._final_block is not None

@@ -12,9 +12,10 @@ from collections.abc import Coroutine
 from time import monotonic
 from typing import Any, Final
 
-from kvstore.base.network.request_budget import SMALL_BYTES
-from kvstore.errors import STOPPED, Code, EtcdError
+from kvstore.base.memory import MEMORY, SMALL_BYTES, Reservation
+from kvstore.errors import STOPPED, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.frontends.grpc.call import (
+    NO_MEMORY,
     Call,
     Method,
     MethodTable,
@@ -81,6 +82,7 @@ class _SingleRequest(Call, ABC):
         "_inbox",
         "_request",
         "_request_bytes",
+        "_reservation",
         "_started_at",
         "_stream_id",
         "_task",
@@ -106,6 +108,8 @@ class _SingleRequest(Call, ABC):
         self._delta = 0
         """The window of a unary call, relative to the client's initial window."""
         self._inbox: Inbox | None = None
+        self._reservation: Reservation | None = None
+        """The memory of a request that did not fit into one frame, until the call ends."""
         self._bucket: Bucket | None = None
         self._task: asyncio.Task[Any] | None = None
         self.method.started += 1
@@ -175,8 +179,21 @@ class _SingleRequest(Call, ABC):
             self.fail(_NO_MESSAGE)
         elif len(inbox):
             self.fail(_TWO_MESSAGES)
-        else:
+        elif self._reserve(len(message)):
             self._request_complete(message)
+
+    def _reserve(self, size: int) -> bool:
+        """Reserves the memory of the complete request, or else fails the call and returns False."""
+        is_lasting = (
+            type(self.method) is StreamMethod or self.method.path in self._context.table.waiting
+        )
+        share = MEMORY.state if is_lasting else MEMORY.requests
+        self._reservation = Reservation(share, self.peer)
+        if self._reservation.try_grow(size):
+            return True
+        share.rejections += 1
+        self.fail(TOO_MANY_REQUESTS)
+        return False
 
     def half_closed(self) -> None:
         if not self.finished:
@@ -207,6 +224,8 @@ class _SingleRequest(Call, ABC):
             self._bucket = None
         if self._inbox is not None:
             self._inbox.close()
+        if self._reservation is not None:
+            self._reservation.release()
         task, self._task = self._task, None  # a canceled task's traceback refers to this call
         if task is not None and not task.done() and task is not asyncio.current_task():
             task.cancel()
@@ -272,8 +291,12 @@ class UnaryCall(_SingleRequest):
         if self._bucket is not None or self._inbox is not None or self._task is not None:
             self._release()
         self._record_latency(body if error is None else None)
-        if error is None and len(body) > limits.SMALL_RESPONSE_BYTES and connection.congested:
-            error = _UNREAD
+        if error is None and len(body) > limits.SMALL_RESPONSE_BYTES:
+            if connection.congested:
+                error = _UNREAD
+            elif len(body) > limits.SHARE_BYTES and MEMORY.responses.is_overdrawn:
+                MEMORY.responses.rejections += 1
+                error = NO_MEMORY
         if error is None:
             method.handled[0] += 1
             method.sent += 1

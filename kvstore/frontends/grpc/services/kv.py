@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from typing import Any
 
+from kvstore.base.result_meter import task_reservation
 from kvstore.errors import NO_SPACE, NOT_SUPPORTED_FOR_LEARNER, TOO_MANY_REQUESTS, EtcdError
 from kvstore.frontends.grpc import limits, validation
 from kvstore.frontends.grpc.call import Call, MethodTable, reply_callback
@@ -95,6 +96,7 @@ class KVService:
             return await raise_no_space(self._node)
         result: Response = await awaited(lambda done: self._run_txn(call, request, done))
         parts = self._node.header(result.revision), result.body
+        task_reservation(call.peer).charge(2 * len(result.body))
         is_large = len(result.body) >= LARGE_RESPONSE_BYTES
         return await asyncio.to_thread(b"".join, parts) if is_large else b"".join(parts)
 

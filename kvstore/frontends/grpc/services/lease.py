@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
+from kvstore.base.result_meter import reserve_for_task
 from kvstore.errors import LEASE_NOT_FOUND, EtcdError
 from kvstore.frontends.grpc import limits, validation
 from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError
@@ -21,6 +22,8 @@ from kvstore.store.node.users import Principal
 _SERVICE = "/etcdserverpb.Lease/"
 _REQUEST_BYTES: Final = 11
 """Maximum size of a keep-alive request that contains only a lease ID."""
+_LISTED_LEASE_BYTES: Final = 64
+"""The memory that a lease takes while it is being listed."""
 
 
 class LeaseService:
@@ -88,6 +91,7 @@ class LeaseService:
         """Lists the leases known to this member. The leader sorts them by expiry, soonest first."""
         validation.parse(rpc_pb2.LeaseLeasesRequest, call.payload)
         response = rpc_pb2.LeaseLeasesResponse()
+        await reserve_for_task(_LISTED_LEASE_BYTES * len(self._node.machine.leases), call.peer)
         lease_ids = self._node.leases.ids()
         # If any users exist, authentication may have been enabled without this member knowing yet.
         if self._interceptors.authenticator.auth.revision > 1:

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Coroutine
 from typing import Any
 
 from kvstore.base.extension import instance_rules
+from kvstore.base.result_meter import reserve_for_task
 from kvstore.errors import EtcdError
 from kvstore.frontends.grpc import validation
 from kvstore.frontends.grpc.call import Call, MethodTable
@@ -43,7 +44,7 @@ from kvstore.registry.health.secrets import decrypt_checks, encrypt_checks
 from kvstore.registry.history import History
 from kvstore.registry.lookups import LookupResult
 from kvstore.registry.ownership import TOKEN_CHARS_MAX, Owner
-from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
+from kvstore.registry.response_cache import ANY_SERVICE, CacheSection, within_account
 from kvstore.registry.service import RegistryService
 from kvstore.registry.watch.feeds import ALL_NAMESPACES, Batch, Progress
 from kvstore.store.node.users import Principal
@@ -252,13 +253,14 @@ class RegistryApi(GrpcService):
     # ---- queries ---------------------------------------------------------------------------
 
     @rpc("GetInstances", learner=True)
-    async def get_instances(self, request: pb.GetInstancesRequest, _call: Call) -> bytes:
+    async def get_instances(self, request: pb.GetInstancesRequest, call: Call) -> bytes:
         """Returns the selected instances of a service."""
         found = await self._lookups.get(
             messages.service_name(request.service),
             messages.selection_of(request.selection),
             linearizable=request.linearizable,
         )
+        await reserve_for_task(len(found.data), call.peer)
         return serialize(pb.GetInstancesResponse(header=self.header(found.revision))) + found.data
 
     @rpc("ListServices", learner=True)
@@ -274,6 +276,7 @@ class RegistryApi(GrpcService):
             return data, len(data)
 
         services = await self._service_lists.load((namespace, prefix), (ANY_SERVICE,), build)
+        await reserve_for_task(len(services), call.peer)
         invalid_keys = registry.invalid_keys(namespace)
         readable_keys = registry.node.users.readable(call.principal, invalid_keys)
         invalid = messages.invalid_entry_messages({key: invalid_keys[key] for key in readable_keys})
@@ -362,6 +365,10 @@ class RegistryApi(GrpcService):
             subscriber.close()
 
     async def _batch(self, batch: Batch) -> bytes:
+        size = sum([len(entry.value) for entry in batch.entries])
+        return await within_account(lambda: self._encode_batch(batch), size)
+
+    async def _encode_batch(self, batch: Batch) -> bytes:
         response = pb.WatchResponse(
             header=self.header(batch.revision),
             is_snapshot=batch.is_snapshot,

@@ -77,7 +77,7 @@ class _WatchSession:
         unchecked."""
         self._auth_task: asyncio.Task[None] | None = None
         """The task that catches up with the cluster before a watch is rejected."""
-        self._stream = node.kv.watches.open(writer.wake)
+        self._stream = node.kv.watches.open(writer.wake, writer.peer)
         self.take = self._stream.take
 
     @property

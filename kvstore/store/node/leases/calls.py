@@ -42,12 +42,15 @@ from kvstore.store.node.peer_rpc import (
     integer_and_flag_of,
     integers_of,
 )
+from kvstore.store.node.reads.metered import read_metered
 from kvstore.store.node.results import LeaseTimes
 from kvstore.store.statemachine import Job, StateView
 
 type _KeepAlives = "dict[int, list[Done[int]]]"
 """The callbacks of single keep-alives, by lease ID."""
 _MAX_LEASE_ID = (1 << 63) - 1
+_KEY_COPIES = 3
+"""The keys of a lease are listed, encoded and joined."""
 _RECONFIRM_FRACTION = 0.75
 """The fraction of a confirmation's lifetime after which a renewal requests the next one."""
 
@@ -338,7 +341,7 @@ class LeaseCalls:
                 return []
             return (yield from view.lease_keys(lease_id))
 
-        attached = await self._node.kv.read_async(reading, linearizable=True)
+        attached = await read_metered(self._node.kv, reading, copies=_KEY_COPIES, linearizable=True)
         core = self._core
         if not core.lessor.primary:
             raise errors.LEADER_CHANGED

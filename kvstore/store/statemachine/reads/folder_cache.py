@@ -19,7 +19,7 @@ from typing import Final
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import FOLDER_CACHE_BYTES
-from kvstore.store.statemachine.reads.key_listing import live_keys
+from kvstore.store.statemachine.reads.key_listing import MayKeep, keep_all, live_keys
 from kvstore.store.statemachine.results import PUT, Change
 from kvstore.store.storage.store import ReadTxn
 
@@ -92,7 +92,12 @@ class FolderCache:
                         self._charge(folder, folder.change(change.key[split:], change.created))
 
     def names(
-        self, txn: ReadTxn, revision: int, prefix: bytes, is_valid: Callable[[bytes], bool]
+        self,
+        txn: ReadTxn,
+        revision: int,
+        prefix: bytes,
+        is_valid: Callable[[bytes], bool],
+        may_keep: MayKeep = keep_all,
     ) -> Job[list[bytes]]:
         """Returns the valid names without a slash that follow `prefix` in a key, sorted and framed.
 
@@ -102,7 +107,7 @@ class FolderCache:
         if folder is not None and folder.missed is None:
             if folder.since <= revision <= self._revision:
                 self._folders.touch(prefix)
-                return list(folder.names)
+                return list(folder.names) if may_keep(sum(map(len, folder.names))) else []
             folder = None
         elif revision != self._revision:
             folder = None
@@ -112,7 +117,7 @@ class FolderCache:
             self._charge(folder, len(prefix) + _FOLDER_BYTES)
 
         # Of several concurrent scans, the first to finish fills the folder.
-        keys = yield from live_keys(txn, revision, prefix)
+        keys = yield from live_keys(txn, revision, prefix, may_keep=may_keep)
         names: list[bytes] = []
         for at, key in enumerate(keys, 1):
             name = key[len(prefix) :]
@@ -120,7 +125,8 @@ class FolderCache:
                 names.append(len(name).to_bytes(4, "big") + name)
             if at % _SLICE_NAMES == 0:
                 yield
-        if folder is not None and self._folders.get(prefix) is folder:
+        is_complete = may_keep(0)
+        if is_complete and folder is not None and self._folders.get(prefix) is folder:
             self._fill(folder, names)
         return names
 

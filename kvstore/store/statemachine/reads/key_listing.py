@@ -6,6 +6,8 @@ proportional to its entries, however many keys they contain.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from sys import getsizeof
 from typing import Final, NamedTuple
 
 from kvstore.pb.kv_pb2 import KeyValue
@@ -35,6 +37,13 @@ _WALK_COST: Final = 5
 """The fixed cost of one scan step, in value reads."""
 KeyRevision = tuple[int, bytes | None]
 """A revision that wrote a key, and the encoded KeyValue, or None for a deletion."""
+MayKeep = Callable[[int], bool]
+"""See `ranges.Meter.add`."""
+
+
+def keep_all(_count: int) -> bool:
+    """The `MayKeep` of a read without a meter."""
+    return True
 
 
 class KeyFolder(NamedTuple):
@@ -64,6 +73,7 @@ def list_level(
     prefix_length: int,
     delimiter: bytes,
     limit: int,
+    may_keep: MayKeep = keep_all,
 ) -> Job[KeyListing]:
     """Lists up to `limit` entries in [start, stop), whose keys share their first `prefix_length`
     bytes.
@@ -77,12 +87,13 @@ def list_level(
     position: bytes | None = ordered_key(span[0])
     last = b""
     want = 1
+    listed = 0
     left = FOLDER_COUNTED_ALL
     spent = 0
     while position is not None:
         # Double the scan size until a folder is found. Folders tend to be next to other folders, so
         # then restart with one key.
-        remaining = limit - len(folders) - len(keys)
+        remaining = limit - listed
         want = min(want, max(remaining, 1), SLICE_VALUES // 2)
         found, position = walk(txn, position, stop, floor=floor, want=want, records=SLICE_RECORDS)
         if found and remaining <= 0:
@@ -93,16 +104,20 @@ def list_level(
         for record_key, record in found:
             key = key_of(record_key)
             end = key.find(delimiter, prefix_length) if delimiter else -1
+            listed += 1
+            is_kept = may_keep(getsizeof(key))
             if end < 0:
                 last = key
-                keys.append((key, read_version(record_key, record)))
+                if is_kept:
+                    keys.append((key, read_version(record_key, record)))
                 continue
 
             # This key starts a folder. Count its keys up to the limit and continue after it.
             last = key[: end + len(delimiter)]
             folder_end = _folder_end(last, stop)
             folder = _count(txn, last, (ordered_key(key), folder_end), floor, max(left, 1))
-            folders.append(folder)
+            if is_kept:
+                folders.append(folder)
             left -= folder.count
             spent += _WALK_COST + folder.count
             position = None if folder_end == stop else folder_end
@@ -189,7 +204,12 @@ def versions(
 
 
 def live_keys(
-    txn: ReadTxn, revision: int, prefix: bytes, limit: int | None = None, after: bytes = b""
+    txn: ReadTxn,
+    revision: int,
+    prefix: bytes,
+    limit: int | None = None,
+    after: bytes = b"",
+    may_keep: MayKeep = keep_all,
 ) -> Job[list[bytes]]:
     """Returns up to `limit` keys with a prefix that sort after `after`, without reading values."""
     position, stop = range_bounds(
@@ -197,11 +217,15 @@ def live_keys(
     )
     floor = floor_of(revision)
     keys: list[bytes] = []
+    count = 0
     while True:
-        want = None if limit is None else limit - len(keys)
+        want = None if limit is None else limit - count
         found, resume = walk(txn, position, stop, floor=floor, want=want, records=SLICE_RECORDS)
-        keys += [key_of(record_key) for record_key, _ in found]
-        if resume is None or len(keys) == limit:
+        part = [key_of(record_key) for record_key, _ in found]
+        count += len(part)
+        if may_keep(sum(map(getsizeof, part))):
+            keys += part
+        if resume is None or count == limit:
             return keys
         position = resume
         yield

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import compress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from kvstore import errors
 from kvstore.base.bounded_cache import BoundedCache
@@ -66,6 +66,18 @@ _COUNT_FIELD: Final = 4
 _COUNT_ONE: Final = b"\x20\x01"
 _NO_REVISION: Final = -1
 """The revision of a temporary, empty count cache that commits do not update."""
+_VERSION_BYTES: Final = 256
+"""The memory of a selected version while it is sorted, in addition to its key."""
+
+
+class Meter(Protocol):
+    """Counts the memory that a read needs, such as `kvstore.base.result_meter.ResultMeter`."""
+
+    def add(self, count: int, /) -> bool:
+        """Counts bytes that the read needs, or no longer needs if negative. May raise EtcdError.
+
+        Once it has returned False, the read keeps nothing more, and its result must be discarded.
+        """
 
 
 class RangeResult(NamedTuple):
@@ -118,13 +130,17 @@ class RangeReader(NamedTuple):
     cache: RangeCache | None = None
     """Both caches are only for committed states, because an open batch's revision may still
     change."""
+    meter: Meter | None = None
 
     def is_compacted(self, revision: int) -> bool:
         """Returns whether a revision was compacted, or lost in a restore."""
         return revision < self.compact_revision or is_lost(self.lost_revisions, revision)
 
-    def range(self, request: RangeRequest) -> Job[RangeResult]:
-        """Executes a request. Raises COMPACTED or FUTURE_REVISION."""
+    def range(self, request: RangeRequest, page_bytes: int = 0) -> Job[RangeResult]:
+        """Executes a request. Raises COMPACTED or FUTURE_REVISION.
+
+        A result in ascending key order ends early, as if at its limit, once it has `page_bytes`.
+        """
         revision = request.revision
         if revision <= 0:
             revision = self.revision
@@ -141,8 +157,12 @@ class RangeReader(NamedTuple):
             count = yield from self._count(*bounds, revision)
             return RangeResult([int_field(_COUNT_FIELD, count)], count, False, 0, b"")
         if _is_simple(request):
-            return (yield from self._in_key_order(request, bounds, revision))
+            return (yield from self._in_key_order(request, bounds, revision, page_bytes))
         return (yield from self._sorted(request, bounds, revision))
+
+    def may_keep(self, count: int) -> bool:
+        """Reports bytes to the meter, if there is one; see `Meter.add`."""
+        return self.meter is None or self.meter.add(count)
 
     def _point(self, key: bytes, revision: int) -> RangeResult:
         ordered = ordered_key(key)
@@ -153,18 +173,24 @@ class RangeReader(NamedTuple):
         kv = self.txn.get(REVISIONS, revision_key)
         if kv is None:
             raise missing_revision_error(revision_key)
+        if not self.may_keep(len(kv)):
+            return _NOTHING
         body = b"".join((_KVS, varint(len(kv)), kv, _COUNT_ONE))
         return RangeResult([body], 1, False, 1, key)
 
     def _in_key_order(
-        self, request: RangeRequest, bounds: tuple[bytes, bytes | None], revision: int
+        self,
+        request: RangeRequest,
+        bounds: tuple[bytes, bytes | None],
+        revision: int,
+        page_bytes: int,
     ) -> Job[RangeResult]:
         """Encodes pairs during the scan, for the requests that `_is_simple` accepts."""
         start, stop = bounds
         limit = max(request.limit, 0)
         step = -1 if request.sort_order == _DESCEND else 1
         chunks: list[bytes] = []
-        returned = spent = walks = 0
+        returned = size = spent = walks = 0
         last = b""
         position: bytes | None = start
         cache: PairCache | None = None
@@ -184,11 +210,16 @@ class RangeReader(NamedTuple):
                 run = self._from_store(
                     request, (position, stop), revision, want, cache if is_current else None, walks
                 )
-            chunks.append(b"".join(run.fields if step == 1 else run.fields[::-1]))
+            chunk = b"".join(run.fields if step == 1 else run.fields[::-1])
+            if self.may_keep(len(chunk)):
+                chunks.append(chunk)
+            size += len(chunk)
             returned += len(run.fields)
             last = run.last or last
             spent += run.cost
             position = run.resume
+            if step == 1 and 0 < page_bytes <= size:
+                break
 
         # If the limit was reached, the range must still be counted. Unlike the end of the page, its
         # bounds stay the same while keys come and go, so their segments are reused.
@@ -246,13 +277,10 @@ class RangeReader(NamedTuple):
         limit = max(request.limit, 0)
         limit_first = limit and request.sort_order == _ORDER_NONE and not _is_filtered(request)
         want = limit + 1 if limit_first else None
-        found, resume = yield from select(self.txn, bounds, revision, want)
-        count = len(found)
-        if resume is not None:
+        found, count, scratch_bytes = yield from self._select(request, bounds, revision, want)
+        if count == want:
             count = yield from self._count(*bounds, revision)
-        if _is_filtered(request):
-            found = list(compress(found, (yield from _mapped(partial(_passes, request), found))))
-        yield from self._sort(request, found)
+        scratch_bytes += yield from self._sort(request, found)
         more = 0 < limit < len(found)
         if more:
             del found[limit:]
@@ -261,10 +289,43 @@ class RangeReader(NamedTuple):
         while at < len(found):
             if at:
                 yield
-            chunks.append(b"".join(fields := self._encoded(request, found[at : at + SLICE_VALUES])))
+            fields = self._encoded(request, found[at : at + SLICE_VALUES])
+            if self.may_keep(sum(map(len, fields))):
+                chunks.append(b"".join(fields))
             at += len(fields)
+        self.may_keep(-scratch_bytes)
         last_key = key_of(found[-1][0]) if found else b""
         return _result(chunks, count=count, more=more, returned=len(found), last_key=last_key)
+
+    def _select(
+        self,
+        request: RangeRequest,
+        bounds: tuple[bytes, bytes | None],
+        revision: int,
+        want: int | None,
+    ) -> Job[tuple[list[LiveVersion], int, int]]:
+        """Scans up to `want` live versions in key order. Returns those that pass the filters, the
+        number scanned, and the memory that the meter has counted."""
+        found: list[LiveVersion] = []
+        count = size = 0
+        floor = floor_of(revision)
+        position = bounds[0]
+        while True:
+            left = None if want is None else want - count
+            part, resume = walk(
+                self.txn, position, bounds[1], floor=floor, want=left, records=SLICE_RECORDS
+            )
+            count += len(part)
+            if _is_filtered(request):
+                part = list(compress(part, (yield from _mapped(partial(_passes, request), part))))
+            part_bytes = sum([len(item[0]) for item in part]) + _VERSION_BYTES * len(part)
+            size += part_bytes
+            if self.may_keep(part_bytes):
+                found += part
+            if resume is None or count == want:
+                return found, count, size
+            position = resume
+            yield
 
     def _count(self, start: bytes, stop: bytes | None, revision: int) -> Job[int]:
         counts = self.counts or CountCache(_NO_REVISION)
@@ -275,23 +336,30 @@ class RangeReader(NamedTuple):
             counts.fixed.put((start, stop, revision), count)
         return count
 
-    def _sort(self, request: RangeRequest, found: list[LiveVersion]) -> Job[None]:
+    def _sort(self, request: RangeRequest, found: list[LiveVersion]) -> Job[int]:
+        """Sorts `found`, and returns the memory that the meter has counted for that."""
         target = request.sort_target
         descending = request.sort_order == _DESCEND
         values: list[Any] = []
+        at = size = 0
         if target == _BY_VALUE:
-            while (at := len(values)) < len(found):
+            while at < len(found):
                 if at:
                     yield
                 pairs = fetch(self.txn, found[at : at + SLICE_VALUES])
-                values.extend(KeyValue.FromString(kv).value for kv in pairs)
+                at += len(pairs)
+                pairs_bytes = sum(map(len, pairs))
+                size += pairs_bytes
+                if self.may_keep(pairs_bytes):
+                    values.extend(KeyValue.FromString(kv).value for kv in pairs)
         elif target in _SORT_KEYS:
             values = yield from _mapped(_SORT_KEYS[target], found)
         elif target == _BY_KEY and descending:
             found.reverse()
-        if values:
+        if len(values) == len(found):
             order = sorted(range(len(found)), key=values.__getitem__, reverse=descending)
             found[:] = [found[i] for i in order]
+        return size
 
     def _encoded(self, request: RangeRequest, found: list[LiveVersion]) -> list[bytes]:
         """Returns the `kvs` fields for the versions, or for the first ones (see `fetch`)."""

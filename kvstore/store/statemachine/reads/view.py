@@ -61,7 +61,7 @@ from kvstore.store.statemachine.reads.key_listing import (
     versions,
 )
 from kvstore.store.statemachine.reads.range_cache import RangeCache
-from kvstore.store.statemachine.reads.ranges import CountCache, RangeReader, RangeResult
+from kvstore.store.statemachine.reads.ranges import CountCache, Meter, RangeReader, RangeResult
 from kvstore.store.statemachine.results import DELETE, PUT, Change
 from kvstore.store.statemachine.tables import (
     JOURNAL,
@@ -126,6 +126,28 @@ class StateView:
         if not self._borrowed:
             self._txn.close()
 
+    def metered(self, meter: Meter) -> StateView:
+        """Returns a view of the same state whose ranges and lists of keys report to `meter`. It is
+        valid for as long as this one."""
+        reader = self._reader
+        assert reader.counts is not None
+        view = StateView(
+            self._txn,
+            self.revision,
+            self.compact_revision,
+            reader.lost_revisions,
+            reader.counts,
+            self._cache,
+            self.auth,
+            borrowed=True,
+        )
+        view._reader = reader._replace(meter=meter)
+        return view
+
+    def may_keep(self, count: int) -> bool:
+        """Reports bytes of a result to the view's meter, if it has one; see `Meter.add`."""
+        return self._reader.may_keep(count)
+
     # Authorization checks, called only while authentication is enabled.
 
     def permit_range(self, principal: Principal | None, request: RangeRequest) -> None:
@@ -156,9 +178,9 @@ class StateView:
             if at % SLICE_VALUES == 0:
                 yield
 
-    def range(self, request: RangeRequest) -> Job[RangeResult]:
-        """Executes a range request. Raises COMPACTED or FUTURE_REVISION."""
-        return self._reader.range(request)
+    def range(self, request: RangeRequest, page_bytes: int = 0) -> Job[RangeResult]:
+        """Executes a range request; see `RangeReader.range`."""
+        return self._reader.range(request, page_bytes)
 
     def is_small_range(self, key: bytes, range_end: bytes) -> bool:
         """Returns whether a range has few keys, versions and bytes, without reading more."""
@@ -201,7 +223,7 @@ class StateView:
 
     def lease_keys(self, lease_id: int) -> Job[list[bytes]]:
         """Returns the keys attached to a lease, in key order; empty for an unknown lease."""
-        return attached_keys(self._txn, lease_id)
+        return attached_keys(self._txn, lease_id, self.may_keep)
 
     def revocation_work(self, lease_id: int, limit: int) -> int:
         """Returns the work of revoking a lease, in deleted records. Stops counting at `limit`."""
@@ -230,15 +252,17 @@ class StateView:
     ) -> Job[KeyListing]:
         """Lists the keys and folders directly below a prefix of `prefix_length` bytes; see
         `key_listing`."""
-        return list_level(self._txn, self.revision, span, prefix_length, delimiter, limit)
+        return list_level(
+            self._txn, self.revision, span, prefix_length, delimiter, limit, self.may_keep
+        )
 
     def keys(self, prefix: bytes, limit: int | None = None, after: bytes = b"") -> Job[list[bytes]]:
         """Lists the keys with a prefix; see `key_listing`."""
-        return live_keys(self._txn, self.revision, prefix, limit, after)
+        return live_keys(self._txn, self.revision, prefix, limit, after, self.may_keep)
 
     def names(self, prefix: bytes, is_valid: Callable[[bytes], bool]) -> Job[list[bytes]]:
         """Lists the names directly below a prefix that ends in a slash; see `folder_cache`."""
-        return self._cache.folders.names(self._txn, self.revision, prefix, is_valid)
+        return self._cache.folders.names(self._txn, self.revision, prefix, is_valid, self.may_keep)
 
     def key_sizes(self, position: bytes) -> Job[tuple[list[tuple[bytes, int]], bytes | None]]:
         """Measures the next few keys; see `key_listing`."""

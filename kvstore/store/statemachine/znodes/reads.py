@@ -203,6 +203,10 @@ class TreeView:
             set_name(names, each.rpartition("/")[2].encode(), True)
         return names
 
+    def may_keep(self, count: int) -> bool:
+        """See `StateView.may_keep`."""
+        return self._view.may_keep(count)
+
     def count_descendants(self, path: str) -> Job[int]:
         """Returns the number of nodes below a node."""
         path = path or "/"

@@ -9,9 +9,10 @@ from typing import Any, cast
 
 import pytest
 
-from kvstore.base.network import request_budget
+from kvstore.base.memory import MEMORY
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends
+from tests.support.memory import limit_share
 from tests.support.time_limits import until_async
 from tests.support.ui.site import site
 from tests.unit.extensions.ui.test_services import fetch_error, fetch_json
@@ -117,8 +118,7 @@ async def test_a_tree_is_read_level_by_level(tmp_path: Path) -> None:
 async def test_slow_bodies_share_one_buffer_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(request_budget, "BYTES_MAX", 100)
-    monkeypatch.setattr(request_budget, "SHARE_BYTES", 50)
+    limit_share(monkeypatch, MEMORY.requests, 100, 50)
     async with site(tmp_path) as opened:
         arrived = asyncio.Event()
 
@@ -128,13 +128,13 @@ async def test_slow_bodies_share_one_buffer_budget(
 
         slow = asyncio.ensure_future(put(opened, "slow", cast("Any", slowly())))
         async with asyncio.timeout(20):
-            await until_async(lambda: request_budget.REQUEST_BUDGET.bytes)
+            await until_async(lambda: MEMORY.requests.used_bytes)
         body = await fetch_error(opened, "PUT", f"{KEYS}/a", data=slowly())
         assert body[:2] == (429, "busy")
         await put(opened, "a", b"x" * 60)
         arrived.set()
         await slow
-        assert request_budget.REQUEST_BUDGET.bytes == 0
+        assert MEMORY.requests.used_bytes == 0
 
 
 @on_loop

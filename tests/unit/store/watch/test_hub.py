@@ -10,6 +10,7 @@ import pytest
 from kvstore import errors
 from kvstore.pb import rpc_pb2
 from kvstore.store.watch import WatchHub, limits
+from tests.support.memory import limit_share
 from tests.support.sizes import nightly
 from tests.unit.store.watch.model import (
     Change,
@@ -93,9 +94,9 @@ def test_total_buffer_of_stalled_streams_is_bounded(
 
     A stream that is being read receives all of them, and the others catch up once they are read.
     """
-    monkeypatch.setattr(limits, "BUFFERED_TOTAL_BYTES_MAX", 50_000)
     history = ModelHistory()
     hub = hub_on(history)
+    limit_share(monkeypatch, hub.memory.events, 2 * 50_000)
     keys = [b"k%02d" % number for number in range(20)]
     streams = [hub.open(lambda: None) for _ in keys]
     for key, stream in zip(keys, streams, strict=True):
@@ -115,16 +116,18 @@ def test_total_buffer_of_stalled_streams_is_bounded(
         pump_dry(hub)
         while read(0):
             pass
-    assert hub.queued_bytes == sum(stream._bytes for stream in streams)
-    assert 45_000 <= hub.queued_bytes <= 50_000 + len(streams) * 1100, "about one extra per stream"
+    assert hub.memory.events.used_bytes == sum(stream._bytes for stream in streams)
+    assert 45_000 <= hub.memory.events.used_bytes <= 50_000 + len(streams) * 1100, (
+        "about one extra per stream"
+    )
     for number in range(len(keys)):
         while read(number):
             pass
         assert seen[number] == list(range(2 + number, 2002, len(keys)))
-    assert hub.queued_bytes == 0
+    assert hub.memory.events.used_bytes == 0
     hub.publish(history.commit((keys[0], bytes(1000))))
     streams[0].close()
-    assert hub.queued_bytes == 0
+    assert hub.memory.events.used_bytes == 0
 
 
 def test_client_that_sends_without_reading_is_rejected() -> None:

@@ -7,16 +7,17 @@ import json
 from base64 import b64encode
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 
+from kvstore.base.memory import MEMORY
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.flags import ConsulSettings
 from kvstore.frontends.grpc.services.method_table import Parts
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends, http_frontends
+from tests.support.memory import limit_share
 from tests.unit.extensions.consul.api import json_of
 from tests.unit.store.node.nodes import get, put
 
@@ -178,10 +179,11 @@ async def test_prefix_read_over_budget_is_rejected(tmp_path: Path) -> None:
     async with http_frontends(tmp_path, make_app) as frontends:
         for name in ("a/1", "a/2", "b/1"):
             await write(frontends, name, b"x" * 100_000)
-        with patch.object(limits, "PREFIX_READS_BYTES_MAX", 250_000):
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            limit_share(monkeypatch, MEMORY.responses, limits.RESULT_COPIES * 250_000)
             for _ in range(2):
                 response = await frontends.get("/v1/kv/?recurse")
-                assert (response.status, "narrower prefixes" in response.text) == (429, True)
+                assert (response.status, "narrower ranges" in response.text) == (429, True)
                 assert len(await read(frontends, "a/?recurse")) == 2
             assert len(await read(frontends, "?keys")) == 3
 

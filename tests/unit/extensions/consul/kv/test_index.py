@@ -9,6 +9,7 @@ from collections import Counter
 
 import pytest
 
+from kvstore.base.memory import MEMORY
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.http.response import json_body
 from kvstore.extensions.consul.kv import index as key_index
@@ -17,6 +18,7 @@ from kvstore.extensions.consul.storage import read_values, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.pb.rpc_pb2 import TxnRequest
 from tests.support.event_loops import on_loop
+from tests.support.memory import limit_share
 from tests.support.sizes import sized
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.acl.test_acl import client_with, secured
@@ -113,13 +115,14 @@ def test_values_that_orjson_rejects_are_serialized():
 @on_loop
 async def test_long_key_lists_count_against_the_read_budget(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "JOINED_INLINE_BYTES_MAX", 1000)
-    monkeypatch.setattr(limits, "PREFIX_READS_BYTES_MAX", 3000)
+    monkeypatch.setattr(limits, "INDEX_LISTED_KEYS_MAX", 0)
+    limit_share(monkeypatch, MEMORY.responses, limits.RESULT_COPIES * 3000)
     async with serving(tmp_path) as api:
         for letter in "ab":
             await api.put(f"kv/{letter * 2000}")
         for _ in range(3):
             assert await api.get("kv/a?keys") == ["a" * 2000]
-            assert "too much data" in (await api.rejected("kv/?keys", method="GET"))[1]
+            assert "result is too large" in (await api.rejected("kv/?keys", method="GET"))[1]
 
 
 @on_loop

@@ -6,20 +6,21 @@ import asyncio
 import contextlib
 import socket
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from unittest.mock import Mock
 
 import pytest
 from hpack import NeverIndexedHeaderTuple
 
-from kvstore.base.network import request_budget
+from kvstore.base.memory import MEMORY
+from kvstore.base.network import read_timeout
 from kvstore.frontends.grpc.http2 import frames, limits
-from kvstore.frontends.grpc.http2.buffer_accounting import BufferUsage
 from kvstore.frontends.grpc.http2.client_socket import ServerState
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.frames import Setting
 from tests.support.event_loops import on_loop
-from tests.support.time_limits import until, within_s
+from tests.support.memory import limit_share
+from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.http2.raw import (
     ClosedError,
     Raw,
@@ -41,16 +42,6 @@ class Harness:
 
     def connect(self, settings: tuple[tuple[int, int], ...] | None = ()) -> Raw:
         return Raw(self.server.target, settings)
-
-    @property
-    def load(self) -> BufferUsage:
-        """The server-wide buffer usage."""
-        shared = self.server.transport._server
-        assert isinstance(shared, ServerState)
-        return shared.usage
-
-    def wait(self, condition: Callable[[], bool]) -> None:
-        until(lambda: self.server.thread.call(condition))
 
 
 @pytest.fixture(scope="module")
@@ -687,8 +678,8 @@ def test_large_responses_over_the_queue_limit_are_dropped(
             opened = dict(raw.decoder.decode(payload))
             ends.append(opened["grpc-status"] if flags & frames.END_STREAM else "")
         assert ends == [""] * 3 + ["8"] * 7
-        assert harness.load.queued_bytes == 3 * 100_005
-    harness.wait(lambda: harness.load.queued_bytes == 0)
+        assert MEMORY.responses.used_bytes == 3 * 100_005
+    harness.wait(lambda: MEMORY.responses.used_bytes == 0)
 
 
 def test_server_wide_buffer_limits_throttle_only_heavy_connections(
@@ -696,10 +687,9 @@ def test_server_wide_buffer_limits_throttle_only_heavy_connections(
 ) -> None:
     """Over the server-wide limit, connections with large buffers are rejected and others are still
     served."""
-    monkeypatch.setattr(limits, "SERVER_QUEUED_BYTES", 400_000)
+    limit_share(monkeypatch, MEMORY.responses, 400_000)
     monkeypatch.setattr(limits, "SHARE_BYTES", 10_000)
-    monkeypatch.setattr(request_budget, "BYTES_MAX", 30_000)
-    monkeypatch.setattr(request_budget, "SHARE_BYTES", 10_000)
+    limit_share(monkeypatch, MEMORY.requests, 30_000, 10_000)
     shut = ((Setting.INITIAL_WINDOW_SIZE, 0),)
     with contextlib.ExitStack() as stack:
         greedy = [stack.enter_context(harness.connect(shut)) for _ in range(5)]
@@ -712,7 +702,7 @@ def test_server_wide_buffer_limits_throttle_only_heavy_connections(
         modest = stack.enter_context(harness.connect())
         modest.call(1, b"served on")
         assert modest.response(1)[1] == message(b"served on")
-    harness.wait(lambda: harness.load.queued_bytes == 0)
+    harness.wait(lambda: MEMORY.responses.used_bytes == 0)
     with harness.connect() as one, harness.connect() as two:
         unfinished = b"\0" + (100_000).to_bytes(4, "big") + bytes(14_000)
         for raw in (one, two):
@@ -723,7 +713,7 @@ def test_server_wide_buffer_limits_throttle_only_heavy_connections(
         assert one.status(1) == TOO_MANY
         two.call(3, b"small ones")
         assert two.response(3)[1] == message(b"small ones")
-    harness.wait(lambda: request_budget.REQUEST_BUDGET.bytes == 0)
+    harness.wait(lambda: MEMORY.requests.used_bytes == 0)
 
 
 @pytest.mark.patches
@@ -731,7 +721,7 @@ def test_server_wide_buffer_limits_throttle_only_heavy_connections(
 def test_incomplete_message_times_out(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    monkeypatch.setattr(request_budget, "READ_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(read_timeout, "READ_TIMEOUT_S", 0.05)
     monkeypatch.setattr(limits, "SLOW_SWEEP_S", 0.05)
     with harness.connect() as raw:
         raw.begin(1, "Reflect")
@@ -740,7 +730,7 @@ def test_incomplete_message_times_out(
         assert raw.status(3) == ("4", "context deadline exceeded")
         raw.data(1, message(b"whole"), end=True)
         assert raw.response(1)[1] == message(b"whole"), "other streams are unaffected"
-    harness.wait(lambda: request_budget.REQUEST_BUDGET.bytes == 0)
+    harness.wait(lambda: MEMORY.requests.used_bytes == 0)
 
 
 @pytest.mark.patches
