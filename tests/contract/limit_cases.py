@@ -54,11 +54,11 @@ NOT_SIZES = {
     *("Time to receive a request", "Time that a response stays unread"),
     "Time for the connect request and a required login",
     # Totals of many requests.
-    *("Connections", "Partly received requests, and memory for parsing large ones"),
-    *("Concurrent `?recurse` reads per member", "Keys in a member's memory"),
+    "Connections",
+    *("Result of `?recurse`, `?keys` or a transaction", "Keys in a member's memory"),
     *("Tokens, roles and policies together", "Changes in `apps/delta`", "Rebuilding lists"),
     *("Requests in progress on a connection", "Unread watch events on a connection"),
-    *("Watches on a connection", "Identities on a connection"),
+    *("Watches on a member", "Identities on a connection"),
 }
 
 

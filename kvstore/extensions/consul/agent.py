@@ -287,8 +287,11 @@ class AgentReads:
         async def render() -> tuple[bytes, int]:
             return (body := json_body(await build(req), pretty=pretty)), len(body)
 
-        depends_on = self._reader.node_dependencies(node)
-        return ConsulResult(body=await self._reader.by_node.load(key, depends_on, render))
+        cache, depends_on = self._reader.by_node, self._reader.node_dependencies(node)
+        body = cache.get(key) or await cache.load(
+            key, depends_on, render, self._reader.node_bytes(node)
+        )
+        return ConsulResult(body=body)
 
     async def _services(self, req: ConsulRequest) -> dict[str, Any]:
         predicate = await filter_of(req, AGENT_SERVICES)

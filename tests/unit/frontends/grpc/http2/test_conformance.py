@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import socket
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from unittest.mock import Mock
 
 import pytest
@@ -20,7 +20,7 @@ from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.frames import Setting
 from tests.support.event_loops import on_loop
 from tests.support.memory import limit_share
-from tests.support.time_limits import within_s
+from tests.support.time_limits import until, within_s
 from tests.unit.frontends.grpc.http2.raw import (
     ClosedError,
     Raw,
@@ -42,6 +42,9 @@ class Harness:
 
     def connect(self, settings: tuple[tuple[int, int], ...] | None = ()) -> Raw:
         return Raw(self.server.target, settings)
+
+    def wait(self, condition: Callable[[], bool]) -> None:
+        until(lambda: self.server.thread.call(condition))
 
 
 @pytest.fixture(scope="module")
@@ -680,6 +683,24 @@ def test_large_responses_over_the_queue_limit_are_dropped(
         assert ends == [""] * 3 + ["8"] * 7
         assert MEMORY.responses.used_bytes == 3 * 100_005
     harness.wait(lambda: MEMORY.responses.used_bytes == 0)
+
+
+@pytest.mark.patches
+def test_a_stalled_response_is_charged_whole_and_reset_when_others_need_it(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "SLOW_SWEEP_S", 0.01)
+    monkeypatch.setattr(limits, "STALLED_S", 0.0)
+    with harness.connect() as raw:
+        raw.call(1, b"70000", "Large")  # only its end is blocked by flow control
+        harness.wait(lambda: MEMORY.responses.used_bytes == 70_000)
+        assert raw.is_alive()
+        limit_share(monkeypatch, MEMORY.responses, 69_000)
+        _, _, stream_id, payload = next(
+            each for each in iter(raw.next, None) if each[0] == frames.RST_STREAM
+        )
+        assert (stream_id, int.from_bytes(payload)) == (1, ErrorCode.ENHANCE_YOUR_CALM)
+        assert MEMORY.responses.used_bytes == 0
 
 
 def test_server_wide_buffer_limits_throttle_only_heavy_connections(

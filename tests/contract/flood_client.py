@@ -1,0 +1,158 @@
+"""Clients that send one request each, and the data that makes small requests expensive."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing
+from itertools import batched, chain
+from typing import Any, Final, NamedTuple
+
+import grpc
+from google.protobuf.json_format import MessageToJson
+
+from kvstore.frontends.grpc.service import message_types
+from tests.contract.declarations import GRPC, HTTP
+from tests.contract.members import Member
+from tests.contract.metered_client import CONSUL, ZOOKEEPER
+from tests.contract.operations import JSON_PATHS, RPC_PATHS
+from tests.support.time_limits import within_s
+from tests.support.zookeeper import frames as zk
+from tests.support.zookeeper.raw import RawZooKeeper
+
+TIMEOUT_S: Final = within_s(300)
+VALUE_BYTES: Final = 100_000
+INSTANCE_BYTES: Final = 16_000
+REJECTED: Final = -1
+"""In place of the size of a response: the protocol's own error for a lack of resources."""
+_CHANNEL_OPTIONS: Final = (
+    ("grpc.max_receive_message_length", -1),
+    ("grpc.use_local_subchannel_pool", 1),
+)
+_REASONS: Final = ("too many", "too large", "too expensive")
+
+
+class Size(NamedTuple):
+    """The scale of a flood."""
+
+    data_bytes: int
+    """The size of a large result."""
+    clients: int
+    account_bytes: int
+    growth_bytes: int
+    """How much the member's data segment may grow."""
+
+    @property
+    def values(self) -> int:
+        return self.data_bytes // VALUE_BYTES
+
+    @property
+    def instances(self) -> int:
+        """The number of large instances. Their responses take several times their size to build."""
+        return self.data_bytes // 4 // INSTANCE_BYTES
+
+
+def request_of(name: str, **fields: Any) -> Any:
+    return message_types(RPC_PATHS[name])[0](**fields)
+
+
+def span(prefix: str) -> dict[str, bytes]:
+    """Returns the range of the keys below `prefix` and a slash."""
+    return {"key": f"{prefix}/".encode(), "range_end": f"{prefix}0".encode()}
+
+
+class FloodClient:
+    """One of many clients. Its methods return the size of the response or REJECTED, and fail on any
+    other error. Its connections stay open until `stack` is closed."""
+
+    def __init__(self, member: Member, size: Size, number: int, stack: ExitStack) -> None:
+        self.member, self.size, self.number, self._stack = member, size, number, stack
+        self.uses_json = False
+        """Whether `rpc` goes through the JSON API."""
+        self._channel: grpc.Channel | None = None
+
+    @property
+    def channel(self) -> grpc.Channel:
+        if self._channel is None:
+            target = f"127.0.0.1:{self.member.ports[GRPC]}"
+            self._channel = self._stack.enter_context(
+                grpc.insecure_channel(target, _CHANNEL_OPTIONS)
+            )
+        return self._channel
+
+    def rpc(self, name: str, /, **fields: Any) -> int:
+        request = request_of(name, **fields)
+        if self.uses_json:
+            body = MessageToJson(request, preserving_proto_field_name=True).encode()
+            return self.http(HTTP, "POST", JSON_PATHS[name], body)
+        call = self.channel.unary_stream(RPC_PATHS[name], None, len)
+        return total(call(request.SerializeToString(), timeout=TIMEOUT_S))
+
+    def stream(
+        self, name: str, requests: Iterable[Any], decode: Any = len, header: str = ""
+    ) -> Any:
+        """Opens a stream that stays open after its requests, and returns its responses."""
+        done = threading.Event()
+        payloads = (each.SerializeToString() for each in requests)
+        rest = iter(lambda: done.wait() and None, None)
+        call = self.channel.stream_stream(RPC_PATHS[name], None, decode)(
+            chain(payloads, rest), metadata=[("padding", header)]
+        )
+        self._stack.callback(done.set)
+        self._stack.callback(call.cancel)
+        return call
+
+    def start(self, name: str, payload: bytes) -> Any:
+        """Starts a call with one request, and returns its responses."""
+        call = self.channel.unary_stream(RPC_PATHS[name], None, len)(payload)
+        self._stack.callback(call.cancel)
+        return call
+
+    def http(self, listener: str, method: str, path: str, body: Any = None) -> int:
+        if body is not None and not isinstance(body, bytes):
+            body = json.dumps(body).encode()
+        port = self.member.ports[listener]
+        with closing(http.client.HTTPConnection("127.0.0.1", port, TIMEOUT_S)) as connection:
+            connection.request(method, path, body, {"Content-Type": "application/json"})
+            response = connection.getresponse()
+            if response.status >= 300:
+                text = response.read().decode()
+                assert any(each in text for each in _REASONS), (response.status, text[:300])
+                return REJECTED
+            return sum(map(len, iter(lambda: response.read(2**20), b"")))
+
+    def consul(self, path: str, body: Any = None) -> int:
+        return self.http(CONSUL, "GET" if body is None else "PUT", f"/v1/{path}", body)
+
+    def zookeeper(self, *requests: bytes) -> int:
+        """ZooKeeper has no error for overload, so a member closes the connection."""
+        session = self._stack.enter_context(RawZooKeeper(self.member.ports[ZOOKEEPER]))
+        session.socket.settimeout(TIMEOUT_S)
+        size = 0
+        try:
+            with session.socket.makefile("rb") as replies:
+                for request in requests:
+                    session.socket.sendall(zk.frame(request))
+                    if not (reply := replies.read(int.from_bytes(replies.read(4)))):
+                        return REJECTED
+                    size += len(reply)
+        except ConnectionError:
+            return REJECTED
+        return size
+
+    def put_all(self, keys: Iterable[bytes], value: bytes = b"", lease: int = 0) -> None:
+        """Stores keys of up to VALUE_BYTES with their value."""
+        for some in batched(keys, 8, strict=False):
+            puts = [{"request_put": {"key": key, "value": value, "lease": lease}} for key in some]
+            self.member.rpc(RPC_PATHS["KV/Txn"], success=puts)
+
+
+def total(sizes: Iterator[int]) -> int:
+    """Returns the sum of the sizes of a call's responses, or REJECTED."""
+    try:
+        return sum(sizes)
+    except grpc.RpcError as error:
+        assert any(each in error.details() for each in _REASONS), error
+        return REJECTED
