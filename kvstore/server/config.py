@@ -48,6 +48,8 @@ LARGE_QUOTA_BYTES = 8 * 1024**3
 LARGE_REQUEST_BYTES = 10 * 1024**2
 MAX_REQUEST_BYTES = 32 * 1024**2
 """A request is sent between members in a single frame, and frames are limited to 64 MiB."""
+MEMORY_PER_REQUEST_BYTE = 32
+"""With less memory for clients, the share for requests could not hold a few of the largest."""
 MAX_ELECTION_MS = 50_000
 MIN_ELECTION_HEARTBEATS = 5
 BITNAMI_VOLUME = "/bitnami/etcd"
@@ -186,7 +188,11 @@ def build_config(settings: Settings) -> ServerConfig:
         secrets_key_file=settings.text("secrets-key-file"),
         log=_log_config(settings),
         origin_policy=_origin_policy(settings, node, notes),
-        client_memory_bytes=_number(settings, "max-client-memory-bytes", MIN_LIMIT_BYTES),
+        client_memory_bytes=_number(
+            settings,
+            "max-client-memory-bytes",
+            max(MIN_LIMIT_BYTES, MEMORY_PER_REQUEST_BYTE * node.max_request_bytes),
+        ),
         http_writes=settings.flag("http-writes"),
         client_tls=client_tls,
         peer_tls=peer_tls,

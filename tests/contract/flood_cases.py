@@ -220,7 +220,7 @@ def consul_trees(c: FloodClient) -> int:
     quick=False,
 )
 def consul_lists(c: FloodClient) -> int:
-    paths = "event/list", "session/list", f"session/node/{c.member.server.name}", "query"
+    paths = "event/list", "session/list", f"session/node/{c.node_name()}", "query"
     return c.consul(paths[c.number % len(paths)])
 
 
@@ -282,7 +282,7 @@ CONSUL_SUMMARIES = {
 def _consul_lookup(c: FloodClient, routes: dict[str, tuple[str, str]]) -> int:
     route, (name, field) = list(routes.items())[c.number % len(routes)]
     expression = quote(f'{field} != "{c.number}"')
-    return c.consul(f"{route}{name.format(node=c.member.server.name)}?filter={expression}")
+    return c.consul(f"{route}{name.format(node=c.node_name())}?filter={expression}")
 
 
 @flood(*(f"consul GET {each}" for each in CONSUL_LOOKUPS), on=instances, share=0.2)
@@ -329,7 +329,12 @@ def leave_watchers(c: FloodClient) -> int:
     return REJECTED if reasons else 0
 
 
-@flood("grpc Lease/LeaseKeepAlive", "grpc Registry/HeartbeatStream", expected=SOME_REJECTED)
+@flood(
+    "grpc Lease/LeaseKeepAlive",
+    "grpc Registry/HeartbeatStream",
+    expected=SOME_REJECTED,
+    quick=False,
+)
 def leave_streams(c: FloodClient) -> int:
     """Each stream has large headers."""
     name = "Lease/LeaseKeepAlive" if c.number % 2 else "Registry/HeartbeatStream"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import threading
+import urllib.request
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
 from itertools import batched, chain
@@ -54,7 +55,7 @@ class Size(NamedTuple):
         return self.data_bytes // 4 // INSTANCE_BYTES
 
 
-def request_of(name: str, **fields: Any) -> Any:
+def request_of(name: str, /, **fields: Any) -> Any:
     return message_types(RPC_PATHS[name])[0](**fields)
 
 
@@ -125,6 +126,12 @@ class FloodClient:
 
     def consul(self, path: str, body: Any = None) -> int:
         return self.http(CONSUL, "GET" if body is None else "PUT", f"/v1/{path}", body)
+
+    def node_name(self) -> str:
+        """Returns the Consul node on which this host's services are registered."""
+        url = f"http://127.0.0.1:{self.member.ports[CONSUL]}/v1/agent/self"
+        with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response:
+            return str(json.load(response)["Config"]["NodeName"])
 
     def zookeeper(self, *requests: bytes) -> int:
         """ZooKeeper has no error for overload, so a member closes the connection."""

@@ -33,9 +33,12 @@ from tests.support.servers import STABLE_LEADER
 from tests.support.sizes import nightly
 from tests.support.time_limits import until, within_s
 
+DATA_BYTES_MAX = 2 * 2**30
+"""The memory limit of the Helm chart."""
 SMALL = Size(3_000_000, 48, MIN_LIMIT_BYTES, 128 * 2**20)
-FULL = Size(100_000_000, 40, DEFAULT_LIMIT_BYTES, 1792 * 2**20)
-STREAMS = {"Watch/Watch", "Lease/LeaseKeepAlive", "Election/Observe"}
+FULL = Size(100_000_000, 40, DEFAULT_LIMIT_BYTES, DATA_BYTES_MAX)
+ONLY_GRPC = {"Watch/Watch", "Lease/LeaseKeepAlive", "Election/Observe", "Lock/Lock"}
+"""RPCs whose floods keep several calls open on one connection."""
 QUICK_IN_JSON = {"list_values"}
 
 
@@ -55,7 +58,7 @@ class Target:
             self._prepared.add(flood.prepare)
             with ExitStack() as stack:
                 flood.prepare(FloodClient(self.member, self.size, 0, stack))
-        self._limit(self.data_bytes() + self.size.growth_bytes)
+        self._limit(min(self.data_bytes() + self.size.growth_bytes, DATA_BYTES_MAX))
 
     def _limit(self, size: int) -> None:
         resource.prlimit(self._pid, resource.RLIMIT_DATA, (size, resource.RLIM_INFINITY))
@@ -93,7 +96,7 @@ def target(
 def _cases() -> Iterator[Any]:
     for flood in FLOODS:
         rpcs = {each.removeprefix("grpc ") for each in flood.operations}
-        for uses_json in (False, True) if rpcs <= JSON_PATHS.keys() - STREAMS else (False,):
+        for uses_json in (False, True) if rpcs <= JSON_PATHS.keys() - ONLY_GRPC else (False,):
             is_quick = flood.name in QUICK_IN_JSON if uses_json else flood.is_quick
             marks = () if is_quick else pytest.mark.nightly
             yield pytest.param(flood, uses_json, marks=marks, id=flood.name + "-json" * uses_json)

@@ -29,7 +29,7 @@ from typing import Any, Final, Protocol
 
 from mypy_extensions import mypyc_attr
 
-from kvstore.base.memory import MEMORY, Reservation
+from kvstore.base.memory import MEMORY, Reservation, Share
 from kvstore.base.metrics import FastHistogram
 from kvstore.base.slow_requests import SlowRequestLog
 from kvstore.errors import Code, EtcdError, detach
@@ -353,6 +353,11 @@ class MethodTable:
         if self._allowed is not None and method.path not in self._allowed:
             raise ValueError(f"no authorization rule for {method.path}: add one to RULES")
         self._methods[method.path] = method
+
+    def request_share(self, method: Method) -> Share:
+        """Returns the share of the member's memory that holds a request while its call runs."""
+        is_lasting = type(method) is StreamMethod or method.path in self.waiting
+        return MEMORY.state if is_lasting else MEMORY.requests
 
     def get(self, path: str) -> Method | None:
         """Returns the method registered at `path`, or None."""

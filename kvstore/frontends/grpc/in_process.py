@@ -29,6 +29,7 @@ from kvstore.frontends.grpc.call import (
 )
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.encoding import serialize
+from kvstore.frontends.grpc.http2.frames import MAX_FRAME
 from kvstore.frontends.grpc.http2.single_request import DEADLINE_EXCEEDED
 from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.grpc.slow_calls import record_slow_call
@@ -184,8 +185,9 @@ class InProcessCalls:
     async def unary(self, method: UnaryMethod, payload: bytes, caller: CallerInfo) -> bytes:
         """Runs a unary method. If a leader change fails it, which only happens to reads, retries
         it as a gRPC client of etcd would."""
-        with _CallScope(self, method, caller.timeout_s):
+        with _CallScope(self, method, caller.timeout_s) as scope:
             self._received(method, payload)
+            scope.reserve(len(payload), caller.peer)
             for retries_left in reversed(range(_LEADER_CHANGES_MAX + 1)):
                 call, start, response = _Call(payload, caller), monotonic(), b""
                 try:
@@ -223,8 +225,9 @@ class InProcessCalls:
         async def forward(message: bytes) -> None:
             await self._forward(method, message, caller.peer, send)
 
-        with _CallScope(self, method, caller.timeout_s):
+        with _CallScope(self, method, caller.timeout_s) as scope:
             self._received(method, payload)
+            scope.reserve(len(payload), caller.peer)
             call = _Call(payload, caller)
             try:
                 await send_all(method.handler(call), forward)
@@ -338,7 +341,7 @@ class _CallScope:
     `asyncio.timeout` in a generator-based context would take as long as a short call itself.
     """
 
-    __slots__ = ("_calls", "_cancelling", "_expired", "_method", "_start", "_timer")
+    __slots__ = ("_calls", "_cancelling", "_expired", "_method", "_reservation", "_start", "_timer")
 
     def __init__(self, calls: InProcessCalls, method: Method, timeout_s: float | None) -> None:
         method.started += 1
@@ -349,8 +352,15 @@ class _CallScope:
         task = calls.in_flight[self] = cast("asyncio.Task[Any]", asyncio.current_task())
         self._cancelling, self._expired = task.cancelling(), False
         self._timer: asyncio.TimerHandle | None = None
+        self._reservation: Reservation | None = None
         if timeout_s is not None:
             self.expire_after(timeout_s)
+
+    def reserve(self, size: int, client: str) -> None:
+        """Reserves the memory of a large request until the call ends. Raises EtcdError."""
+        if size > MAX_FRAME:  # as over HTTP/2
+            self._reservation = Reservation(self._calls.table.request_share(self._method), client)
+            self._reservation.resize(size)
 
     def expire_after(self, delay_s: float) -> None:
         """Sets or replaces the deadline."""
@@ -361,13 +371,15 @@ class _CallScope:
     def _expire(self) -> None:
         self._expired = self._expired or self._calls.in_flight[self].cancel()
 
-    def __enter__(self) -> None:
-        pass
+    def __enter__(self) -> _CallScope:
+        return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         method, task = self._method, self._calls.in_flight.pop(self)
         if self._timer is not None:
             self._timer.cancel()
+        if self._reservation is not None:
+            self._reservation.release()
         if method.durations is not None:
             method.durations.add(monotonic() - self._start)
         # As in `asyncio.timeout`, a cancellation from elsewhere takes precedence.

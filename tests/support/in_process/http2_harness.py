@@ -47,7 +47,9 @@ class Http2Harness:
         assert not self.sent.oversized
         assert self.goaways == connection.finished
         assert connection.queued_bytes >= 0
-        assert 0 <= connection.buffered_bytes <= limits.BUFFERED_REQUEST_BYTES + frames.MAX_FRAME
+        assert (
+            0 <= connection.buffered.size_bytes <= limits.BUFFERED_REQUEST_BYTES + frames.MAX_FRAME
+        )
 
     async def end(self) -> None:
         """Closes the connection and asserts that no call leaks state."""
@@ -57,7 +59,7 @@ class Http2Harness:
             await asyncio.sleep(0)
         assert not connection.streams
         assert connection.queued_bytes == 0
-        assert connection.buffered_bytes == 0
+        assert connection.buffered.size_bytes == 0
         assert all(session.closes == 1 for session in self.methods.sessions)
         for method in self.table:
             assert method.started == sum(method.handled), method.path

@@ -115,7 +115,7 @@ class Member:
     async def read_uncached(self, target: Any, token: str) -> tuple[Any, ...]:
         """Reads without using or changing the cache. A unique header avoids the HTTP fast path."""
 
-        async def load(_self: Any, _key: Any, _depends_on: Any, build: Any) -> Any:
+        async def load(_self: Any, _key: Any, _depends_on: Any, build: Any, _size: int = 0) -> Any:
             return (await build())[0]
 
         def nothing(*_: Any) -> None:

@@ -123,6 +123,8 @@ def test_full_member_configuration_is_parsed() -> None:
         (["--data-dir="], "must not be empty"),
         (["--snapshot-count=-1"], "at least 0"),
         (["--max-txn-ops=0"], "at least 1"),
+        (["--max-client-memory-bytes=1000"], "at least 50331648"),
+        (["--max-client-memory-bytes=60000000", "--max-request-bytes=2000000"], "least 64000000"),
         (["--max-request-bytes=33554433"], "the maximum is 33554432"),
         (["--compaction-sleep-interval=-1s"], "at least 0s"),
     ],

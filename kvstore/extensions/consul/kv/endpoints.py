@@ -94,7 +94,7 @@ class KvEndpoints:
         if not entries:
             return revision, MISSING
         rows = [json_item(each.to_json(), pretty=pretty) async for each in time_sliced(entries)]
-        del entries  # so that only the rows and their join are in memory together
+        entries = ()  # so that only the rows and their join are in memory together
         body = await joined(rows, pretty=pretty)
         meter.keep(len(body.raw))
         return revision, ConsulResult(body=body)

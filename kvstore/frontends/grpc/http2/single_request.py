@@ -184,10 +184,7 @@ class _SingleRequest(Call, ABC):
 
     def _reserve(self, size: int) -> bool:
         """Reserves the memory of the complete request, or else fails the call and returns False."""
-        is_lasting = (
-            type(self.method) is StreamMethod or self.method.path in self._context.table.waiting
-        )
-        share = MEMORY.state if is_lasting else MEMORY.requests
+        share = self._context.table.request_share(self.method)
         self._reservation = Reservation(share, self.peer)
         if self._reservation.try_grow(size):
             return True

@@ -761,7 +761,7 @@ async def test_slow_requests_expire_if_a_sweep_found_no_connection_during_the_ha
     client = server.connect()
     await asyncio.sleep(2 * limits.SLOW_SWEEP_S)
     client.connection_made(Mock())
-    server.sockets = {Mock(expire_slow_requests=lambda: sweeps.append(1))}
+    server.sockets = {Mock(sweep=lambda: sweeps.append(1))}
     await asyncio.sleep(1.5 * limits.SLOW_SWEEP_S)
     assert sweeps == [1]
 
