@@ -308,9 +308,10 @@ class InProcessCalls:
             writer.woken = False
             messages = session.take(limits.TAKE_MESSAGES, limits.GATEWAY_TAKE_BYTES)
             writer.resume()
-            for message in messages:
-                await self._forward(method, message, writer.peer, send)
             if messages:
+                messages.reverse()
+                while messages:  # an idle stream must not retain its last message
+                    await self._forward(method, messages.pop(), writer.peer, send)
                 continue
             if writer.closed:
                 break

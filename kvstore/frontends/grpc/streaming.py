@@ -15,3 +15,4 @@ async def send_all(
             stack.push_async_callback(messages.aclose)
         async for message in messages:
             await send(message)
+            del message  # an idle stream must not retain it

@@ -361,6 +361,7 @@ class RegistryApi(GrpcService):
                     async with update.encoding:
                         update.encoded = update.encoded or await self._batch(update)
                 yield update.encoded
+                del update  # an idle stream must not retain its snapshot
         finally:
             subscriber.close()
 
