@@ -37,7 +37,7 @@ BLOCKED_S: Final = 10.0
 READING_S: Final = 60.0
 """The same for a client that has been seen reading. TCP reveals slow reading only in large
 steps."""
-UNREAD_BYTES: Final = 256 * 1024
+UNREAD_BYTES: Final = 192 * 1024
 """More than a client's kernel accepts by itself. It enlarges its buffer only for a client that
 reads, and the larger the buffer is, the less often TCP reveals further reading."""
 
@@ -104,7 +104,7 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         """The number of calls of `write`."""
         self.deadline = 0.0
         self._passed = 0
-        """The bytes passed to the lower transport since the connection was last unblocked."""
+        """The bytes passed to the lower transport."""
         self._read_until = 0.0
         """The time until which the client counts as reading."""
 
@@ -260,7 +260,6 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-            self._passed = 0
             del RESPONSE_BUDGET.blocked[self]
             self._charge_buffer(0)
             while self._held:

@@ -233,6 +233,9 @@ class CountingView:
     def __getattr__(self, name):
         return getattr(self._view, name)
 
+    def metered(self, meter):
+        return CountingView(self._view.metered(meter), self._visited)
+
     def journal(self, *args, **kwargs):
         return self._count(self._view.journal(*args, **kwargs))
 

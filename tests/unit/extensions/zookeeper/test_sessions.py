@@ -332,9 +332,9 @@ async def test_a_long_listing_yields_and_loses_no_event(
     async with serving(tmp_path, "a") as (_, (server,)):
         tree, scan = server.tree, server.tree.scan
 
-        async def slow_scan(job: Callable[[TreeView], Job[object]]) -> object:
-            result = await scan(job)
-            if changed:
+        async def slow_scan(job: Callable[[TreeView], Job[object]], **options: int) -> object:
+            result = await scan(job, **options)
+            if changed and "copies" in options:
                 await tree.write([Create("/a/late")])
             return result
 
