@@ -31,6 +31,7 @@ from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.http.api_base import HttpApi
 from kvstore.frontends.http.bodies import BodyTooLargeError, body_chunks, parse_body, take_buffered
 from kvstore.frontends.http.fast_path import exchange_of, offer_callback
+from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.messages import exempt_from_slow_log, make_response, start_stream
 from kvstore.frontends.http.replays import Render
@@ -113,8 +114,12 @@ class EtcdJsonApi(HttpApi):
             return _ok(request, write(route.response.FromString(result)).encode())
         response = _ok(request, None)
         write_chunk = await start_stream(request, response)
+        if isinstance(request.transport, FlowControl):
+            request.transport.source_bytes = len(result)
         async for part in time_sliced(chunks(route.response, result)):
             await write_chunk(part.encode())
+        if isinstance(request.transport, FlowControl):
+            request.transport.source_bytes = 0
         return response
 
     async def _stream(

@@ -103,6 +103,10 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         self.writes = 0
         """The number of calls of `write`."""
         self.deadline = 0.0
+        self.source_bytes = 0
+        """The size of the data from which the current handler generates its writes. The handler
+        has reserved it, but closing the connection frees it."""
+        self._held_source_bytes = 0
         self._passed = 0
         """The bytes passed to the lower transport."""
         self._read_until = 0.0
@@ -239,6 +243,8 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
             self._timer = loop.call_later(SAMPLE_S, self._sample, None)
             self.deadline = max(self.deadline, loop.time() + BLOCKED_S)
             RESPONSE_BUDGET.blocked[self] = None
+            self._held_source_bytes = self.source_bytes
+            RESPONSE_BUDGET.bytes += self.source_bytes
             for each in self._queue:
                 self._hold(each)
             self._protocol.pause_writing()
@@ -262,6 +268,7 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
             self._timer = None
             del RESPONSE_BUDGET.blocked[self]
             self._charge_buffer(0)
+            RESPONSE_BUDGET.bytes -= self._held_source_bytes
             while self._held:
                 RESPONSE_BUDGET.release(self._held.pop())
 

@@ -15,7 +15,6 @@ import uvloop
 from aiohttp import web
 
 from kvstore.base.memory import MEMORY
-from kvstore.base.result_meter import task_reservation
 from kvstore.frontends.http import flow_control
 from kvstore.frontends.http.fast_path import exchange_of, offer
 from kvstore.frontends.http.flow_control import RESPONSE_BUDGET, FlowControl
@@ -53,7 +52,8 @@ async def streamed(request: web.Request) -> web.StreamResponse:
     response, source = web.StreamResponse(), bytearray(BODY)
     response.content_length = len(source)
     write = await start_stream(request, response)
-    task_reservation().charge(len(source))
+    assert isinstance(request.transport, FlowControl)
+    request.transport.source_bytes = len(source)
     for start in range(0, len(source), 32_768):
         await write(source[start : start + 32_768])
     return response
@@ -168,7 +168,6 @@ def test_a_flood_of_clients_that_do_not_read_fails_no_reader(run: Run) -> None:
                 stalled += [connect(get(each)) for each in ("/own", "/streamed")]
                 failed += await failures([connect(get("/own"))])
                 peak = max(peak, RESPONSE_BUDGET.bytes)
-            await until_async(lambda: MEMORY.responses.used_bytes <= 2 * LIMIT)
             hurry.set()
             assert failed + (await reading).count(False) == 0
             assert LIMIT < peak <= 2 * LIMIT
