@@ -14,6 +14,8 @@ from typing import Any, Final, cast
 
 from google.protobuf.message import Message
 
+from kvstore.base.memory import MEMORY, SMALL_BYTES, Reservation
+from kvstore.base.result_meter import task_reservation
 from kvstore.errors import CANCELED, LEADER_CHANGED, STOPPED, Code, EtcdError, detach
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.call import (
@@ -27,6 +29,7 @@ from kvstore.frontends.grpc.call import (
 )
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.encoding import serialize
+from kvstore.frontends.grpc.http2.frames import MAX_FRAME
 from kvstore.frontends.grpc.http2.single_request import DEADLINE_EXCEEDED
 from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.grpc.slow_calls import record_slow_call
@@ -35,6 +38,8 @@ from kvstore.store.node.callbacks import Done
 
 _LEADER_CHANGES_MAX: Final = 3
 """The number of leader changes that a call survives."""
+_SENT_COPIES: Final = 3
+"""The memory of a stream's message while it is converted and sent, as a multiple of its size."""
 
 Send = Callable[[bytes], Awaitable[None]]
 """Delivers an encoded response, and returns when the receiver is ready for the next one."""
@@ -180,8 +185,9 @@ class InProcessCalls:
     async def unary(self, method: UnaryMethod, payload: bytes, caller: CallerInfo) -> bytes:
         """Runs a unary method. If a leader change fails it, which only happens to reads, retries
         it as a gRPC client of etcd would."""
-        with _CallScope(self, method, caller.timeout_s):
+        with _CallScope(self, method, caller.timeout_s) as scope:
             self._received(method, payload)
+            scope.reserve(len(payload), caller.peer)
             for retries_left in reversed(range(_LEADER_CHANGES_MAX + 1)):
                 call, start, response = _Call(payload, caller), monotonic(), b""
                 try:
@@ -207,6 +213,8 @@ class InProcessCalls:
                             response or None,
                         )
             self._sent(method, response)
+        if len(response) > SMALL_BYTES:
+            task_reservation(caller.peer).charge(len(response))
         return response
 
     async def stream(
@@ -215,11 +223,11 @@ class InProcessCalls:
         """Runs a server-streaming method."""
 
         async def forward(message: bytes) -> None:
-            self._sent(method, message)
-            await send(message)
+            await self._forward(method, message, caller.peer, send)
 
-        with _CallScope(self, method, caller.timeout_s):
+        with _CallScope(self, method, caller.timeout_s) as scope:
             self._received(method, payload)
+            scope.reserve(len(payload), caller.peer)
             call = _Call(payload, caller)
             try:
                 await send_all(method.handler(call), forward)
@@ -300,10 +308,10 @@ class InProcessCalls:
             writer.woken = False
             messages = session.take(limits.TAKE_MESSAGES, limits.GATEWAY_TAKE_BYTES)
             writer.resume()
-            for message in messages:
-                self._sent(method, message)
-                await send(message)
             if messages:
+                messages.reverse()
+                while messages:  # an idle stream must not retain its last message
+                    await self._forward(method, messages.pop(), writer.peer, send)
                 continue
             if writer.closed:
                 break
@@ -311,6 +319,13 @@ class InProcessCalls:
                 await writer.wait()
         if writer.error is not None:
             raise writer.error
+
+    async def _forward(self, method: Method, message: bytes, client: str, send: Send) -> None:
+        """Sends a stream's message, and charges it meanwhile."""
+        self._sent(method, message)
+        with Reservation(MEMORY.responses, client) as reservation:
+            reservation.charge(_SENT_COPIES * len(message))
+            await send(message)
 
     def _received(self, method: Method, payload: bytes) -> None:
         method.received += 1
@@ -327,7 +342,7 @@ class _CallScope:
     `asyncio.timeout` in a generator-based context would take as long as a short call itself.
     """
 
-    __slots__ = ("_calls", "_cancelling", "_expired", "_method", "_start", "_timer")
+    __slots__ = ("_calls", "_cancelling", "_expired", "_method", "_reservation", "_start", "_timer")
 
     def __init__(self, calls: InProcessCalls, method: Method, timeout_s: float | None) -> None:
         method.started += 1
@@ -338,8 +353,15 @@ class _CallScope:
         task = calls.in_flight[self] = cast("asyncio.Task[Any]", asyncio.current_task())
         self._cancelling, self._expired = task.cancelling(), False
         self._timer: asyncio.TimerHandle | None = None
+        self._reservation: Reservation | None = None
         if timeout_s is not None:
             self.expire_after(timeout_s)
+
+    def reserve(self, size: int, client: str) -> None:
+        """Reserves the memory of a large request until the call ends. Raises EtcdError."""
+        if size > MAX_FRAME:  # as over HTTP/2
+            self._reservation = Reservation(self._calls.table.request_share(self._method), client)
+            self._reservation.resize(size)
 
     def expire_after(self, delay_s: float) -> None:
         """Sets or replaces the deadline."""
@@ -350,13 +372,15 @@ class _CallScope:
     def _expire(self) -> None:
         self._expired = self._expired or self._calls.in_flight[self].cancel()
 
-    def __enter__(self) -> None:
-        pass
+    def __enter__(self) -> _CallScope:
+        return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         method, task = self._method, self._calls.in_flight.pop(self)
         if self._timer is not None:
             self._timer.cancel()
+        if self._reservation is not None:
+            self._reservation.release()
         if method.durations is not None:
             method.durations.add(monotonic() - self._start)
         # As in `asyncio.timeout`, a cancellation from elsewhere takes precedence.
