@@ -7,6 +7,7 @@ import json
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from http import HTTPStatus
+from io import BytesIO
 from typing import Final, NamedTuple, cast
 
 from aiohttp import WSMsgType, web
@@ -114,11 +115,11 @@ class EtcdJsonApi(HttpApi):
         response = _ok(request, None)
         write_chunk = await start_stream(request, response)
         if isinstance(request.transport, FlowControl):
-            request.transport.source = result
+            request.transport.source_bytes = len(result)
         async for part in time_sliced(chunks(route.response, result)):
             await write_chunk(part.encode())
         if isinstance(request.transport, FlowControl):
-            request.transport.source = b""
+            request.transport.source_bytes = 0
         return response
 
     async def _stream(
@@ -176,8 +177,9 @@ class EtcdJsonApi(HttpApi):
         is_stream = not isinstance(route.method, UnaryMethod)
 
         async def send(message: bytes) -> None:
-            text = await _to_json(route.response, message)
-            await socket.send_str(f'{{"result":{text}}}' if is_stream else text)
+            start, end = (b'{"result":', b"}") if is_stream else (b"", b"")
+            text = await _to_json(route.response, message, start, end)
+            await socket.send_frame(text, WSMsgType.TEXT)
 
         try:
             await self._run(route, caller, text_messages(socket), send)
@@ -245,7 +247,7 @@ class _LineWriter:
         if len(message) <= limits.CHUNK_BYTES:
             await self.write(_line(self._kind, message))
         else:
-            await self.write(f'{{"result":{await _to_json(self._kind, message)}}}\n'.encode())
+            await self.write(await _to_json(self._kind, message, b'{"result":', b"}\n"))
 
 
 def _line(kind: type[Message], message: bytes) -> bytes:
@@ -257,9 +259,15 @@ def _encoded(kind: type[Message], text: bytes) -> bytes:
     return read(kind, text).SerializeToString()
 
 
-async def _to_json(kind: type[Message], message: bytes) -> str:
-    """Converts a large message to JSON, yielding to the event loop between chunks."""
-    return "".join([part async for part in time_sliced(chunks(kind, message))])
+async def _to_json(kind: type[Message], message: bytes, start: bytes, end: bytes) -> bytes:
+    """Converts a large message to JSON between `start` and `end`, yielding to the event loop
+    between chunks."""
+    text = BytesIO()  # unlike a list of parts, it needs no second copy
+    text.write(start)
+    async for part in time_sliced(chunks(kind, message)):
+        text.write(part.encode())
+    text.write(end)
+    return text.getvalue()
 
 
 async def _redirect_to_slash(_request: web.Request) -> web.StreamResponse:
