@@ -164,7 +164,11 @@ class DiskSpace:
                 raise NoSpaceError(purpose, account.usage.data_dir, size_bytes, lacking_bytes())
             await asyncio.sleep(SPACE_WAIT_S)
             await self._measure()
-        reservation = Reservation(size_bytes, account.reservations)
+        return self.claim(size_bytes)
+
+    def claim(self, size_bytes: int) -> Reservation:
+        """Reserves space without a check, for a file that takes the place of a removed one."""
+        reservation = Reservation(size_bytes, self.account.reservations)
         self._limit_growth()
         return reservation
 

@@ -51,6 +51,9 @@ def measure_usage(disk: Disk, layout: Layout) -> DiskUsage:
     def is_damaged(name: str) -> bool:
         return name.endswith(DAMAGED_SUFFIX)
 
+    # These grow, so they come first: what they gain meanwhile is then counted twice, not missed.
+    unfinished_bytes = total(layout.snap, lambda name: name.endswith(".tmp"))
+    unfinished_bytes += sum(map(disk.size, (layout.next_store, layout.received_store)))
     # Until a snapshot recreates a deleted directory, its parent stands in for it.
     snapshot_dir = layout.snap if disk.exists(layout.snap) else layout.member
     data_free_bytes, data_dir = min(
@@ -65,10 +68,7 @@ def measure_usage(disk: Disk, layout: Layout) -> DiskUsage:
         is_log_on_data_disk=disk.device(layout.wal) == disk.device(data_dir),
         snapshot_bytes=sum(snapshot_sizes),
         spare_snapshot_bytes=sum(snapshot_sizes[1:]),
-        unfinished_bytes=(
-            total(layout.snap, lambda name: name.endswith(".tmp"))
-            + sum(map(disk.size, (layout.next_store, layout.received_store)))
-        ),
+        unfinished_bytes=unfinished_bytes,
         damaged_data_bytes=total(layout.snap, is_damaged) + disk.size(layout.discarded_store),
         damaged_log_bytes=total(layout.wal, is_damaged),
         old_segment_bytes=sum(map(disk.size, segment_files(disk, layout.wal)[:-1])),

@@ -46,7 +46,8 @@ class SnapshotInstaller:
         self._snapshots = runtime.snapshots
         self._swaps = runtime.swaps
         self._transfer: asyncio.Future[None] | None = None
-        """The latest incoming transfer."""
+        self._size_bytes = 0
+        """The latest incoming transfer, and the size of its snapshot."""
         self._extracts = True
         """Whether that transfer extracts the store, or writes only the snapshot."""
 
@@ -57,7 +58,7 @@ class SnapshotInstaller:
         place of the old one.
         """
         self._remove_uninstalled()
-        self._transfer = transfer
+        self._transfer, self._size_bytes = transfer, size_bytes
         # The installation starts a segment before it frees anything.
         file_bytes = size_bytes + self._runtime.config.wal_segment_bytes
         reserve = partial(self._runtime.space.reserve, "the leader's snapshot")
@@ -192,7 +193,9 @@ class SnapshotInstaller:
                     lambda: runtime.opened.wal.reset(meta.index, meta.term, hard_state)
                 )
                 faults.point("install.log_reset")
-                machine = await self._swaps.take_next_store(source)
+                # The space that the old store frees must not go to the leader's next offer.
+                with runtime.space.claim(0 if source is None else self._size_bytes):
+                    machine = await self._swaps.take_next_store(source)
             finally:
                 runtime.snapshots.allow_copies()
             faults.point("install.store_replaced")

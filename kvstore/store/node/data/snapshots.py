@@ -32,6 +32,7 @@ from kvstore.store.node.data.disk_account import Reservation
 from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.limits import (
+    APPLY_BATCH_BYTES,
     LOG_BEHIND_SNAPSHOT_BYTES,
     SNAPSHOT_CHECK_S,
     SNAPSHOT_FILES_RETAINED,
@@ -191,8 +192,14 @@ class Snapshots:
             return snapshot
 
     async def _reserve(self, essential: bool) -> Reservation:
-        size_bytes = self._files.store_sizes().in_use_bytes
-        return await self._runtime.space.reserve("a snapshot", size_bytes, essential=essential)
+        while True:
+            size_bytes = self._files.store_sizes().in_use_bytes
+            space = self._runtime.space
+            reservation = await space.reserve("a snapshot", size_bytes, essential=essential)
+            growth_bytes = self._files.store_sizes().in_use_bytes - size_bytes
+            if growth_bytes <= APPLY_BATCH_BYTES:
+                return reservation
+            reservation.release()  # The store has grown during the wait.
 
     async def _write(self, awaited: bool, stop: Callable[[], bool]) -> SnapshotFile:
         runtime = self._runtime
@@ -240,7 +247,8 @@ class Snapshots:
     async def remove_all(self) -> None:
         """Removes the snapshots and WAL segments for which the frozen store stands in."""
         runtime = self._runtime
-        assert self._files.is_frozen
+        if not self._files.is_frozen:
+            return  # A snapshot has been installed meanwhile.
         applied = runtime.core.raft.applied_index
         self.latest = None
         for file in self.retained:

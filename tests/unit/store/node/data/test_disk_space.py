@@ -242,8 +242,15 @@ async def test_a_frozen_store_survives_a_crash_without_a_snapshot(
 
 @on_loop
 async def test_a_follower_receives_a_snapshot_with_space_for_two_copies(
-    tmp_path: Path, disk: SmallDisk
+    tmp_path: Path, disk: SmallDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def note_and_remove(files: MemberFiles) -> None:
+        account = runtime_of(nodes.by_name[follower.config.name]).space.account
+        reserved.append(sum(each.size_bytes for each in account.reservations))
+        remove_store(files)
+
+    reserved, remove_store = [], MemberFiles.remove_store
+    monkeypatch.setattr(MemberFiles, "remove_store", note_and_remove)
     async with running(tmp_path, "a", "b", "c", network=TcpNetwork(), **SMALL) as nodes:
         leader = await nodes.leader()
         follower = next(node for node in nodes.by_name.values() if node is not leader)
@@ -256,6 +263,7 @@ async def test_a_follower_receives_a_snapshot_with_space_for_two_copies(
         follower = await restart(nodes, follower)
         await until_async(lambda: follower.revision == leader.revision, timeout_s=60)
         await put(follower, b"51")
+        assert reserved[0] > 50 * len(VALUE), "the new store keeps the space of the old one"
         assert disk.least_free_bytes > 0
         await lose_power(follower)
         assert await key_count(await restart(nodes, follower)) == 52
