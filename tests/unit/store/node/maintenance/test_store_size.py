@@ -34,7 +34,7 @@ async def test_updates_of_a_nearly_full_store(
         while node.status.endpoint().db_in_use < QUOTA * 0.9:
             keys += (b"key/%08d" % number for number in range(len(keys), len(keys) + 100))
             await commit(node, "request_put", keys[-100:], value=bytes(value_bytes))
-        for _ in range(2 * len(keys) // 50):
+        for _ in range(160):
             assert not node.maintenance.over_quota(50 * value_bytes)
             await commit(node, "request_put", rng.sample(keys, 50), value=bytes(value_bytes))
             assert file_bytes(node) < 2 * QUOTA and not node.status.alarms()
