@@ -165,10 +165,10 @@ class DiskAccount:
         log_bytes = usage.damaged_log_bytes
         if self.can_replace_snapshots:
             log_bytes += usage.old_segment_bytes
-        # The last snapshot and the store's free pages vary with the load, and must not tip the
-        # balance. They are slow to free, so they count only in part.
-        last_snapshot_bytes = usage.snapshot_bytes - usage.spare_snapshot_bytes
-        varying_bytes = last_snapshot_bytes + total_bytes - in_use_bytes
+        # The snapshot, at the size that it will have, and the store's free pages vary with the
+        # load, and must not tip the balance. They are slow to free, so they count only in part.
+        snapshot_bytes = usage.snapshot_bytes - usage.spare_snapshot_bytes + self._outgrown_bytes
+        varying_bytes = snapshot_bytes + total_bytes - in_use_bytes
         own_bytes = (
             usage.damaged_data_bytes
             + usage.spare_snapshot_bytes

@@ -122,6 +122,7 @@ async def test_a_follower_catches_up_on_a_short_disk(
     async with running(tmp_path, "a", "b", "c", **SMALL) as nodes:
         leader = await nodes.leader()
         follower = next(node for node in nodes.by_name.values() if node is not leader)
+        await fill_store(follower, 1)  # No snapshot has this yet.
         await follower.stop()
         await grow_log(leader, 2 * MIB)
         await put(leader, b"k")
