@@ -31,7 +31,7 @@ from kvstore.store.statemachine.quota import WHEN_FULL_PERCENT
 from kvstore.store.statemachine.tables import KEYS
 from kvstore.store.storage import snapshot
 from kvstore.store.storage.device_check import require_working_device
-from kvstore.store.storage.disk import Disk
+from kvstore.store.storage.disk import Disk, replace_file
 from kvstore.store.storage.errors import (
     DiskError,
     SnapshotCorruptError,
@@ -517,9 +517,14 @@ class MemberFiles:
             self.disk.unlink(self._lock_of(path))
 
     def remove_store(self) -> None:
-        """Closes and removes a store that the log no longer continues from."""
+        """Closes and frees a store that the log no longer continues from.
+
+        An empty, untrusted file keeps its name, for programs that monitor its size.
+        """
         self.close_store()
-        self.disk.unlink(self._layout.store)
+        StoreMark(self.disk, self._layout.store_mark, "").set_in_use()
+        self.is_frozen = False
+        replace_file(self.disk, self._layout.store, b"")
 
     def take_next_store(self) -> Store:
         """Replaces the store with the prepared file, and opens it."""
