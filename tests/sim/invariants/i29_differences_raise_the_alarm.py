@@ -1,8 +1,8 @@
 """I29 (etcd 3.5's postmortem): divergent members are detected within one check period.
 
 This invariant hashes the history of all running members independently. Different hashes at the same
-revision and compact revision must stop the minority, or raise the CORRUPT alarm. One extra period is
-allowed for elections and for members that could not be compared in the first.
+revision and compact revision must stop the minority, or raise the CORRUPT alarm. One extra period
+is allowed for elections and for members that could not be compared in the first.
 """
 
 from __future__ import annotations

@@ -29,6 +29,33 @@ _OVERFLOW: Final = 0
 """The lowest levels of a tree. Levels count upward, because a tree grows at its root."""
 
 
+class CopiedLeaves:
+    """The leaves that the write transaction has verified after deleting records from them.
+
+    It reads its own copies from then on. If it verified them again, each search for the first
+    remaining record would take longer than the last.
+    """
+
+    def __init__(self) -> None:
+        self._ends: Final[dict[tuple[str, bytes], bytes | None]] = {}
+        """Where a run of such leaves ends, by its database and the start of its first leaf."""
+
+    def add(self, database: str, leaf: Leaf) -> None:
+        """Records a leaf."""
+        self._ends.setdefault((database, leaf[1]), leaf[2])
+
+    def skip(self, database: str, start: bytes) -> bytes | None:
+        """Returns the start of the first other leaf from `start` on, or None if there is none."""
+        passed: list[bytes] = []
+        end: bytes | None = start
+        while end is not None and (database, end) in self._ends:
+            passed.append(end)
+            end = self._ends[database, end]
+        for each in passed:
+            self._ends[database, each] = end
+        return end
+
+
 class CommitPages:
     """The pages of one commit. All methods raise StoreCorruptError if one of them has changed."""
 
@@ -52,7 +79,9 @@ class CommitPages:
         except (IndexError, UnicodeDecodeError, struct.error) as error:
             checksums.fail("its page structure", f"a page cannot be decoded ({error})")
 
-    def verify_range(self, database: str, low: bytes, high: bytes | None) -> Leaf:
+    def verify_range(
+        self, database: str, low: bytes, high: bytes | None, copied: CopiedLeaves | None
+    ) -> Leaf:
         """Verifies the pages on which the keys from `low` up to and including `high` belong, from
         the database's root down. Returns the last leaf."""
         tree = self._tables[database]
@@ -61,6 +90,10 @@ class CommitPages:
             end = leaf[2]
             if end is None or (high is not None and high < end):
                 return leaf
+            if copied is not None:
+                end = copied.skip(database, end)
+                if end is None or (high is not None and high < end):
+                    return leaf[0], leaf[1], end
             low = end
 
     def verify_page(self, number: int) -> None:

@@ -28,7 +28,7 @@ from kvstore.store.storage.lmdb.checksummed import (
     append_checksum,
     crc_reset_bytes,
 )
-from kvstore.store.storage.lmdb.commit_pages import CommitPages
+from kvstore.store.storage.lmdb.commit_pages import CommitPages, CopiedLeaves
 from kvstore.store.storage.lmdb.long_keys import LongKeys, pointer_of
 from kvstore.store.storage.store import tail_name
 
@@ -90,6 +90,7 @@ class LmdbReadTxn:
     """A consistent view of the store; implements `store.ReadTxn`."""
 
     __slots__ = (
+        "_copied",
         "_cursors",
         "_fail",
         "_get",
@@ -116,6 +117,7 @@ class LmdbReadTxn:
         self.pages = pages
         """The pages of the commit that this transaction began with; None in a read-only store."""
         self._trusts_keys = trusts_keys
+        self._copied: CopiedLeaves | None = None
         self._verified_tables: set[str] = set()
         """The databases whose records were verified after LMDB read them, which it does once."""
         self.index: object = None
@@ -174,11 +176,11 @@ class LmdbReadTxn:
         if len(key) > KEY_BYTES_MAX:
             return next(self.scan(table, key, stop), None)
         try:
-            cursor = self._cursor(spec)
             if self._trusts_keys:
-                item = _find(spec, spec.seed, cursor, key)
+                # A cursor that was used before would first look at its leaf, which is not verified.
+                item = _find(spec, spec.seed, self.raw.cursor(spec.root), key)
             else:
-                item = _check_around(spec, spec.seed, cursor, key)
+                item = _check_around(spec, spec.seed, self._cursor(spec), key)
         except lmdb.Error as error:
             self._fail(f"reading table {table}", error)
         if item is not None:
@@ -303,7 +305,14 @@ class LmdbReadTxn:
         if database not in self._verified_tables:
             pages.verify_table_records()
             self._verified_tables.add(database)
-        return pages.verify_range(database, low, high)
+        return pages.verify_range(database, low, high, self._copied)
+
+    def verify_deletion(self, database: str, key: bytes) -> None:
+        """Verifies the pages that led to a record that this transaction has deleted."""
+        leaf = self.verify_pages(database, key, key)
+        if self._copied is None:
+            self._copied = CopiedLeaves()
+        self._copied.add(database, leaf)
 
     def _check_absent(self, spec: LmdbTable, cursor: Any, key: bytes) -> None:
         _check_miss(spec, spec.seed, cursor, key)
@@ -475,7 +484,7 @@ class LmdbWriteTxn(LmdbReadTxn):
         try:
             if 0 < len(key) <= KEY_BYTES_MAX:
                 if self.raw.delete(key, b"", spec.root):
-                    self.verify_pages(table, key, key)
+                    self.verify_deletion(table, key)
                     return True
                 self._check_absent(spec, self._cursor(spec), key)
                 return False
@@ -635,14 +644,18 @@ class _Databases:
 
     def delete(self, tail: bool, key: bytes) -> bool:
         database, seed = self._choose(tail)
-        existed: bool = self._raw.delete(key, b"", database)
-        if not existed:
-            _check_miss(self._spec, seed, self._cursor(tail), key)
+        if self._raw.delete(key, b"", database):
+            self._txn.verify_deletion(self._name(tail), key)
+            return True
+        _check_miss(self._spec, seed, self._cursor(tail), key)
         self._verify_pages(tail, key, key)
-        return existed
+        return False
+
+    def _name(self, tail: bool) -> str:
+        return self._spec.tail_name if tail else self._spec.name
 
     def _verify_pages(self, tail: bool, low: bytes, high: bytes | None) -> None:
-        self._txn.verify_pages(self._spec.tail_name if tail else self._spec.name, low, high)
+        self._txn.verify_pages(self._name(tail), low, high)
 
     def _choose(self, tail: bool) -> tuple[Any, int]:
         spec = self._spec

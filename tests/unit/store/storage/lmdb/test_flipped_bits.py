@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import shutil
 import signal
 import struct
 import traceback
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import islice
@@ -24,6 +25,7 @@ import pytest
 
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
 from kvstore.store.storage.lmdb import lock_file
+from kvstore.store.storage.lmdb.page_checksums import PageChecksums
 from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.lmdb.verification import verify_content
 from kvstore.store.storage.store import ReadTxn, TableSpec
@@ -61,19 +63,20 @@ class Case:
         for _ in range(3):
             self.write(self._rng.sample(KEYS, 12))
 
-    def write(self, keys: list[bytes], *, reads: bool = False) -> None:
-        """Deletes or overwrites the keys in one transaction."""
+    def write(self, keys: list[bytes], deleted: Sequence[bytes] = ()) -> None:
+        """Deletes or overwrites the keys in one transaction, which also reads everything if some
+        of them must be `deleted`."""
         model = dict(self.model)
         with closing(self.store.write()) as txn:
             for key in keys:
-                if self._rng.random() < 0.2:
+                if key in deleted or self._rng.random() < 0.2:
                     assert txn.delete(TABLE, key) == (model.pop(key, None) is not None)
                 else:
                     assert txn.get(TABLE, key) == model.get(key)
                     model[key] = self._rng.randbytes(5000 if self._rng.random() < 0.03 else 8)
                     txn.put(TABLE, key, model[key])
             txn.put("other", b"counter", self._rng.randbytes(8))
-            if reads:
+            if deleted:
                 self.read(txn, model)
             txn.commit()
         self.model = model
@@ -86,12 +89,12 @@ class Case:
             except StorageError:
                 self.errors += 1
 
-    def use(self) -> None:
-        """Reads, writes, reads and copies the store."""
+    def use(self, start: int = 50) -> None:
+        """Reads, changes the keys from `start` on and some others, reads, and copies the store."""
         with closing(self.store.read()) as txn:
             self.read(txn, self.model)
-        start = self._rng.randrange(len(KEYS))
-        self.write(KEYS[start : start + 25] + self._rng.sample(KEYS, 10), reads=True)
+        adjacent = KEYS[start : start + 40]
+        self.write(adjacent + self._rng.sample(KEYS, 10), deleted=adjacent[:30])
         with closing(self.store.read()) as txn:
             self.read(txn, self.model)
         copy = self.path.with_name("copy.mdb")
@@ -122,6 +125,7 @@ def _reads(
             stop = KEYS[min(number + 4, len(KEYS) - 1)]
             inside = [item for item in rest[:5] if item[0] < stop]
             last = below[:-4:-1]
+            yield partial(txn.seek, TABLE, key, stop), inside[0] if inside else None
             yield partial(txn.get_many, TABLE, [key]), [value]
             yield partial(scan, key, stop, None, False), inside
             yield partial(scan, key, stop, None, True), inside[::-1]
@@ -157,12 +161,12 @@ def outcome(directory: Path, scenario: Callable[[Case], None], major_version: in
 
 
 def overwrite(path: Path, offset: int, data: bytes) -> None:
-    fd = os.open(path, os.O_WRONLY)  # Closing it would release LMDB's locks.
-    os.pwrite(fd, data, offset)
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), data, offset)
 
 
 def flip(path: Path, bit: int) -> None:
-    byte = os.pread(os.open(path, os.O_RDONLY), 1, bit // 8)[0]
+    byte = path.read_bytes()[bit // 8]
     overwrite(path, bit // 8, bytes([byte ^ 1 << bit % 8]))
 
 
@@ -221,8 +225,9 @@ def test_an_intact_store_gives_no_error(tmp_path: Path) -> None:
 @sized("flips", 4, 400)
 def test_no_flipped_bit_gives_a_wrong_result(tmp_path: Path, part: str, flips: int) -> None:
     def scenario(seed: int, case: Case) -> None:
-        flip(case.path, structural_bit(case, part, random.Random(f"{part} {seed}")))
-        case.use()
+        rng = random.Random(f"{part} {seed}")
+        flip(case.path, structural_bit(case, part, rng))
+        case.use(rng.randrange(len(KEYS)))
 
     outcomes = {seed: outcome(tmp_path, partial(scenario, seed)) for seed in range(flips)}
     allowed = (RIGHT, DETECTED, *CRASHES)
@@ -292,6 +297,39 @@ def test_no_flipped_bit_of_the_lock_file_gives_a_wrong_result(
     outcomes = {bit: outcome(tmp_path, partial(scenario, bit)) for bit in bits}
     allowed = (RIGHT, DETECTED, *CRASHES)
     assert {bit: code for bit, code in outcomes.items() if code not in allowed} == {}
+
+
+def test_a_search_does_not_depend_on_the_leaf_of_the_last_one(tmp_path: Path) -> None:
+    """LMDB stays on a cursor's leaf if that leaf's first and last key enclose the new key."""
+    case = Case(tmp_path / "store.mdb")
+    first, *later = sorted(case.model)[:-10]
+    with closing(case.store), closing(case.store.read()) as txn:
+        for key in later[20:40]:
+            txn.seek(TABLE, key)
+            bits = [8 * each.start() + 5 for each in re.finditer(key, case.path.read_bytes())]
+            for bit in bits:
+                flip(case.path, bit)  # The key now sorts first.
+            with suppress(StoreCorruptError):
+                assert txn.seek(TABLE, first, first + b"\0") == (first, case.model[first])
+            for bit in bits:
+                flip(case.path, bit)
+
+
+@pytest.mark.patches
+def test_emptied_leaves_are_not_verified_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Lease revocation and the journal delete the first record until none is left."""
+    verify, verified = PageChecksums.verify, []
+    case = Case(tmp_path / "store.mdb")
+    monkeypatch.setattr(
+        PageChecksums, "verify", lambda *arguments: verified.append(verify(*arguments))
+    )
+    with closing(case.store), closing(case.store.write()) as txn:
+        for key in sorted(case.model)[:100]:
+            assert txn.seek(TABLE, b"\0") == (key, case.model[key])
+            assert txn.delete(TABLE, key)
+    assert 200 <= len(verified) < 350
 
 
 @pytest.mark.parametrize("name", ["store.mdb", "store.mdb-lock"])
