@@ -36,6 +36,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning
 TABLE = "table"
 TABLES = (TableSpec(TABLE, long_keys=True), TableSpec("other"))
 PAGE_BYTES = 4096
+BRANCH, LEAF, OVERFLOW = 1, 2, 4
 KEYS = sorted(
     [b"-" * 300 + b"%03d" % number for number in range(150)]
     + [b"long" * 110 + b"%d" % number for number in range(6)]
@@ -182,7 +183,7 @@ def structural_bit(case: Case, part: str, rng: random.Random) -> int:
 
     def is_of_kind(page: int) -> bool:
         flags, _, _, first = struct.unpack_from("<4H", data, page + 10)
-        if flags != {"branch": 1, "overflow": 4}.get(kind, 2):
+        if flags != {"branch": BRANCH, "overflow": OVERFLOW}.get(kind, LEAF):
             return False
         if kind in ("branch", "overflow"):
             return True
@@ -306,7 +307,9 @@ def test_a_search_does_not_depend_on_the_leaf_of_the_last_one(tmp_path: Path) ->
     with closing(case.store), closing(case.store.read()) as txn:
         for key in later[20:40]:
             txn.seek(TABLE, key)
-            bits = [8 * each.start() + 5 for each in re.finditer(key, case.path.read_bytes())]
+            data = case.path.read_bytes()
+            starts = [each.start() for each in re.finditer(key, data)]
+            bits = [8 * at + 5 for at in starts if data[at - at % PAGE_BYTES + 10] == LEAF]
             for bit in bits:
                 flip(case.path, bit)  # The key now sorts first.
             with suppress(StoreCorruptError):
