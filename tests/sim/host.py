@@ -78,7 +78,7 @@ class SimHost:
         return self._stores[path]
 
     def start_snapshot(
-        self, path: Path, cluster_id: int, on_end: Callable[[], None]
+        self, path: Path, cluster_id: int, verified: Sequence[str], on_end: Callable[[], None]
     ) -> FramedImage:
         self._engine.verify(path)
         store = self._stores[path]
@@ -91,8 +91,8 @@ class SimHost:
         self.verify_content(path, None)
         return True
 
-    def repack(self, path: Path, stop: Callable[[], bool]) -> None:
-        """Does nothing, because simulated stores have no pages."""
+    def repack(self, path: Path, target: Path, stop: Callable[[], bool]) -> None:
+        raise AssertionError("simulated stores have no partly filled pages")
 
     def verify_content(self, path: Path, stop: Callable[[], bool] | None) -> None:
         self._engine.verify(path)

@@ -18,6 +18,7 @@ from kvstore.store.node.data.snapshot_process import start_snapshot
 from kvstore.store.node.threads import ThreadWorker, Worker
 from kvstore.store.statemachine.tables import TABLES
 from kvstore.store.storage.disk import Disk, OsDisk
+from kvstore.store.storage.hard_links import unshare_files
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.lmdb.repacking import repack
 from kvstore.store.storage.lmdb.store import LmdbStore
@@ -65,15 +66,16 @@ class Host(Protocol):
         A long check also calls `meanwhile`, and ignores its StorageError.
         """
 
-    def repack(self, path: Path, stop: Callable[[], bool]) -> None:
-        """Fills the pages of a closed, verified store. Raises StorageError."""
+    def repack(self, path: Path, target: Path, stop: Callable[[], bool]) -> None:
+        """Copies a verified store into full pages. Raises StorageError."""
 
     def start_snapshot(
-        self, path: Path, cluster_id: int, on_end: Callable[[], None]
+        self, path: Path, cluster_id: int, verified: Sequence[str], on_end: Callable[[], None]
     ) -> FramedImage:
         """Starts a verified snapshot of the open store at `path`. Raises StorageError.
 
-        `on_end` is called when it no longer reads the store.
+        It need not verify the `verified` tables again. `on_end` is called when it no longer reads
+        the store.
         """
 
     def worker(self, name: str) -> Worker:
@@ -101,7 +103,13 @@ class OsHost:
         return OsDisk(sync=sync)
 
     def lock(self, layout: Layout) -> Lock:
-        return layout.lock()
+        lock = layout.lock()
+        try:
+            unshare_files(layout)
+        except BaseException:
+            lock.release()
+            raise
+        return lock
 
     def cache_id(self, path: Path) -> str:
         return cache_id(path)
@@ -115,13 +123,13 @@ class OsHost:
     def verify_for_start(self, path: Path, meanwhile: Callable[[], None]) -> bool:
         return verify_for_start(path, TABLES, meanwhile)
 
-    def repack(self, path: Path, stop: Callable[[], bool]) -> None:
-        repack(path, stop)
+    def repack(self, path: Path, target: Path, stop: Callable[[], bool]) -> None:
+        repack(path, target, stop)
 
     def start_snapshot(
-        self, path: Path, cluster_id: int, on_end: Callable[[], None]
+        self, path: Path, cluster_id: int, verified: Sequence[str], on_end: Callable[[], None]
     ) -> FramedImage:
-        return start_snapshot(path, cluster_id, on_end)
+        return start_snapshot(path, cluster_id, verified, on_end)
 
     def worker(self, name: str) -> Worker:
         return ThreadWorker(name)

@@ -124,9 +124,6 @@ LARGE_RESPONSE_BYTES = 1024**2
 """The size from which a range response is assembled in a thread. From this size on, `bytes.join`
 releases the GIL."""
 
-MAX_RESPONSES_IN_THREAD_BYTES = 512 * 1024**2
-"""The total size of large responses that may wait to be assembled. Further reads are rejected."""
-
 MAX_WAITING_READS = 50_000
 """The maximum number of reads that wait for leader confirmation, and likewise for a free view."""
 
@@ -228,7 +225,7 @@ SCRUB_LOG_DELAY_S = 0.02
 WITNESS_SYNC_S = 1.0
 """The time without writes after which the log's witness is synced."""
 DAMAGED_BYTES_MAX = 1024**3
-"""The total size of the corrupt files that are kept, unless a quarter of the free space is less."""
+"""The total size of the corrupt files that are kept while there is space."""
 CRASHES_BEFORE_REBUILD = 2
 """The number of crashes by a fatal signal after which the store is rebuilt."""
 REPAIR_LOG_INTERVAL_S = 10.0
@@ -242,9 +239,8 @@ SNAPSHOT_RETRY_S = 10.0
 SNAPSHOT_SEND_RETRY_S = 1.0
 """The delay after a failure to create or send a snapshot for a follower."""
 
-SPACE_REQUEST_S = 3600.0
-"""How long space is kept free for a replacement of the store that is not requested again. It covers
-a slow snapshot transfer."""
+SPACE_WAIT_S = 0.05
+"""The interval at which a write that waits for disk space checks for it."""
 
 MAX_BACKUPS = 16
 """The maximum number of concurrent backups. Each uses a process and a thread, and prevents the
@@ -256,12 +252,17 @@ checked. Beyond it, the rest is spooled to a file, so that the store can reuse p
 LIVE_SNAPSHOT_MIN_BYTES = 16 * 1024**2
 """The smallest store that is streamed to a follower. Writing a snapshot file of a smaller one is
 faster than starting a subprocess."""
+REPLAYED_ENTRY_COST_BYTES = 4096
+REPLAYED_BYTE_COST = 2
+"""The snapshot bytes that take as long as replaying one entry, and one byte of the log."""
+REPLAY_COST_BYTES_MIN = 256 * 1024**2
+"""A follower always replays a backlog up to this cost, which takes a few seconds."""
 DELAYED_WRITE_S = 0.025
 THROTTLED_STREAM_BYTES_PER_S = 128 * 1024**2
 """While an entry waits longer than this to be applied, each stream is limited to this rate."""
 
 MIN_FREE_DISK_BYTES = 256 * 1024**2
-"""The free space below which a member fences itself, before the WAL or the store can fail."""
+"""The free space below which a member fences itself, unless its own files have taken it."""
 ENOUGH_FREE_DISK_BYTES = MIN_FREE_DISK_BYTES + 64 * 1024**2
 """The free space at which a fenced member resumes. The margin keeps the next WAL segment from
 fencing it again."""
@@ -346,6 +347,9 @@ SWEEP_SLICE_REVISIONS = 100
 SWEEP_SCAN_FACTOR = 5
 """The number of superseding revisions per sweep slice (1 to 3 ms), and the factor by which more
 revisions may be scanned to find them. Slices are followed by the same delay as in etcd."""
+SWEEP_QUOTA_BYTES = 128 * 1024
+"""A slice has at most one revision per this much of the quota, because the file needs space for a
+copy of each page that it changes."""
 SWEEP_SLICES = 10
 SWEEP_IDLE_S = 0.1
 """After this much idle time, the sweep runs this many slices between delays instead of one."""

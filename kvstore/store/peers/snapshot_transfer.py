@@ -22,7 +22,7 @@ import google_crc32c
 from kvstore.base import faults
 from kvstore.base.tasks import cancel_and_wait, running, wait_event
 from kvstore.store.node.threads import Worker
-from kvstore.store.node.transport import SnapshotContent, no_preparation
+from kvstore.store.node.transport import OfferHandler, SnapshotContent, accept_offer, no_preparation
 from kvstore.store.peers.address import SnapshotRejectedError
 from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.dialer import Dialer, OutboundConnection
@@ -36,7 +36,7 @@ from kvstore.store.peers.window import Window
 from kvstore.store.peers.wire import FrameError, FrameKind, Hello, Purpose, check_types, frame
 from kvstore.store.storage.disk import Disk
 from kvstore.store.storage.errors import StorageError
-from kvstore.store.storage.snapshot import SnapshotHeader, check_free_space
+from kvstore.store.storage.snapshot import SnapshotHeader
 from kvstore.store.storage.snapshot_receiver import SnapshotReceiver
 from raft.messages import InstallSnapshot, from_wire, to_wire
 from raft.types import SnapshotMeta
@@ -61,8 +61,8 @@ class SnapshotSink:
     on_snapshot: Callable[[InstallSnapshot, Path], None]
     prepare: Callable[[SnapshotMeta, Path], Awaitable[None]] = no_preparation
     """Prepares a file before it is passed to `on_snapshot`. See `LocalMember`."""
-    on_offered: Callable[[int, Callable[[], bool]], object] = lambda _size, _is_done: None
-    """Announces a transfer before the free space is checked. See `LocalMember`."""
+    on_offered: OfferHandler = accept_offer
+    """Reserves the disk space for a transfer. See `LocalMember`."""
 
 
 # ---- sending ----------------------------------------------------------------------------------
@@ -325,7 +325,8 @@ class SnapshotReception:
     async def _write(self, message: InstallSnapshot) -> Path:
         """Writes and verifies the file, and returns its path."""
         sink, meta = self._sink, message.meta
-        sink.on_offered(self._size_bytes, self.task.done)
+        extracts = await self._with_keepalives(sink.on_offered(self._size_bytes, self.task))
+        store = sink.store if extracts else None
         worker = sink.worker
         opened: list[SnapshotReceiver] = []
         failure: BaseException | None = None
@@ -333,11 +334,10 @@ class SnapshotReception:
             await worker.run(
                 lambda: opened.append(
                     SnapshotReceiver(
-                        sink.disk, sink.directory, sink.store, index=meta.index, term=meta.term
+                        sink.disk, sink.directory, store, index=meta.index, term=meta.term
                     )
                 )
             )
-            await worker.run(lambda: check_free_space(sink.disk, sink.directory, self._size_bytes))
             receiver = opened[0]
             await self._write_chunks(receiver)
             path, header = await self._with_keepalives(self._finish(receiver))

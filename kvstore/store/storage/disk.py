@@ -90,7 +90,7 @@ class Disk(Protocol):
         """Durably unlinks a file and returns a function that gradually frees its space.
 
         Call the function once, at any time and from any thread. It does nothing if the file did not
-        exist.
+        exist. Like `unlink`, it leaves the content to other links and to readers.
         """
 
     def sync_dir(self, path: Path) -> None:
@@ -98,6 +98,12 @@ class Disk(Protocol):
 
     def free_bytes(self, path: Path) -> int:
         """Returns the space available to this process on the file system that contains `path`."""
+
+    def size(self, path: Path) -> int:
+        """Returns the length of a file, or 0 if it does not exist."""
+
+    def device(self, path: Path) -> int:
+        """Returns a number that is equal for paths that share their free space."""
 
     @property
     def throttled(self) -> Disk:
@@ -264,9 +270,13 @@ class ThrottledFile(OsFile):
     def free_space(self) -> None:
         """Frees an unlinked file's space by truncating it step by step, then closes it.
 
-        If the process exits first, the kernel frees the rest.
+        If the process exits first, the kernel frees the rest. It also frees a file that has another
+        link or reader, once the last of them is gone.
         """
         with closing(self):
+            with _as_disk_error("fstat", self.path):
+                if os.fstat(self._fd).st_nlink or _is_open_elsewhere(self._fd):
+                    return
             for size in range(self.size() - THROTTLED_FREE_BYTES, 0, -THROTTLED_FREE_BYTES):
                 if self._canceled.is_set():
                     return
@@ -350,6 +360,10 @@ class OsDisk:
             fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         except FileNotFoundError:
             return lambda: None
+        except PermissionError:  # A backup has made its link, and thus the file, read-only.
+            self.unlink(path)
+            self.sync_dir(path.parent)
+            return lambda: None
         except OSError as error:
             raise DiskError.of("opening the file", path, error) from error
         file = ThrottledFile(path, fd, self._bulk_canceled, sync=self._sync)
@@ -378,6 +392,15 @@ class OsDisk:
             stats = os.statvfs(path)
         return stats.f_bavail * stats.f_frsize
 
+    def size(self, path: Path) -> int:
+        with _as_disk_error("looking up the file", path), suppress(FileNotFoundError):
+            return path.stat().st_size
+        return 0
+
+    def device(self, path: Path) -> int:
+        with _as_disk_error("looking up the file", path):
+            return path.stat().st_dev
+
 
 class ThrottledDisk(OsDisk):
     """A disk whose files use throttled I/O."""
@@ -402,6 +425,20 @@ def _set_direct_io(fd: int, enable: bool) -> bool:
     except OSError:
         return False
     return enable and direct != 0
+
+
+def _is_open_elsewhere(fd: int) -> bool:
+    """Returns whether the file has another descriptor, if the system can tell.
+
+    Linux grants a write lease only on a file that has none.
+    """
+    if hasattr(fcntl, "F_SETLEASE"):
+        try:
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+            fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_UNLCK)
+        except OSError as error:
+            return error.errno == errno.EAGAIN
+    return False
 
 
 def _reserve(fd: int, size_bytes: int) -> None:

@@ -89,6 +89,11 @@ class SnapshotStream:
             )
         return chunk
 
+    @property
+    def unspilled_bytes(self) -> int:
+        """How much `spill` would write."""
+        return 0 if self._is_spilled else self._left_bytes
+
     def spill(self, disk: Disk, path: Path) -> None:
         """Releases the store by spilling the remainder to a file and reading from there.
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -10,10 +11,12 @@ from typing import Protocol
 
 from kvstore.base import faults
 from kvstore.store.node.data.directory import SnapshotFile
+from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.store_replacement import StoreSwaps
 from kvstore.store.node.data.store_streams import StoreStreams
+from kvstore.store.storage.errors import NoSpaceError
 from raft.messages import InstallSnapshot
 from raft.node import Persist
 from raft.types import SnapshotMeta
@@ -29,6 +32,7 @@ class _Runtime(StorageContext, Protocol):
     """The part of `MemberRuntime` that installing snapshots uses."""
 
     snapshots: Snapshots
+    space: DiskSpace
     streams: StoreStreams
     swaps: StoreSwaps
 
@@ -41,18 +45,35 @@ class SnapshotInstaller:
         self._files = runtime.opened.files
         self._snapshots = runtime.snapshots
         self._swaps = runtime.swaps
-        self._is_transfer_done: Callable[[], bool] = lambda: True
-        """Returns whether the latest incoming transfer has ended, so that it needs no files."""
+        self._transfer: asyncio.Future[None] | None = None
+        """The latest incoming transfer."""
+        self._extracts = True
+        """Whether that transfer extracts the store, or writes only the snapshot."""
 
-    def offered(self, size_bytes: int, is_done: Callable[[], bool]) -> None:
-        """Frees space for a snapshot that the leader is about to send."""
+    async def offered(self, size_bytes: int, transfer: asyncio.Future[None]) -> bool:
+        """Reserves the space for a snapshot until its transfer has ended. Raises StorageError.
+
+        Returns whether there is also space for its store. Otherwise `install` extracts that in
+        place of the old one.
+        """
         self._remove_uninstalled()
-        self._is_transfer_done = is_done
-        self._snapshots.request_space(size_bytes)
+        self._transfer = transfer
+        # The installation starts a segment before it frees anything.
+        file_bytes = size_bytes + self._runtime.config.wal_segment_bytes
+        reserve = partial(self._runtime.space.reserve, "the leader's snapshot")
+        try:
+            reservation = await reserve(file_bytes + size_bytes, essential=False)
+            self._extracts = True
+        except NoSpaceError:
+            growth_bytes = max(size_bytes - self._files.store_sizes().total_bytes, 0)
+            reservation = await reserve(file_bytes + growth_bytes)
+            self._extracts = False
+        transfer.add_done_callback(lambda _transfer: reservation.release())
+        return self._extracts
 
     def remove_abandoned(self) -> None:
         """Like `_remove_uninstalled`, but does nothing during a transfer."""
-        if self._is_transfer_done():
+        if self._transfer is None or self._transfer.done():
             self._remove_uninstalled()
 
     def _remove_uninstalled(self) -> None:
@@ -79,7 +100,11 @@ class SnapshotInstaller:
             await copies.run(lambda: files.discard(files.received_store))
             return
         try:
-            await self.prepare_store(meta, partial(files.adopt_received_store, path))
+            if self._extracts:
+                await self.prepare_store(meta, partial(files.adopt_received_store, path))
+            else:
+                file = SnapshotFile(meta.index, meta.term, path)
+                await copies.run(lambda: files.verify_snapshot(file, lambda: self._swaps.closed))
         except BaseException:
             copies.submit(lambda: self._discard(path), lambda _value, _error: None)
             raise
@@ -142,11 +167,10 @@ class SnapshotInstaller:
     async def install(self, persist: Persist) -> None:
         """Installs the received snapshot of `persist`.
 
-        1. Extract the new store next to the old one, unless `prepare` has done so. After a failure
-           or crash here, the old WAL and store remain in use, and the snapshot is just a spare.
-        2. Reset the WAL to the snapshot.
-        3. Rename the new store over the old one. After a crash before this step, recovery finds a
-           store that is older than the WAL and rebuilds it.
+        1. Reset the WAL to the snapshot. After a crash before this step, the old WAL and store
+           remain in use, and the snapshot is just a spare.
+        2. Replace the store with the prepared one, or else extract it in place of the old one.
+           After a crash, recovery finds no store that the WAL continues from, and rebuilds it.
         """
         runtime = self._runtime
         core = runtime.core
@@ -160,9 +184,7 @@ class SnapshotInstaller:
             await self._swaps.quiesce()
             hard_state = core.hard_state_after_snapshot(persist)
             faults.point("install.before")
-            if self._swaps.prepared != meta:
-                extract = partial(self._files.extract_store, meta.index, meta.term)
-                await self._prepare_store(meta, extract)
+            source = None if self._swaps.prepared == meta else meta
             self._swaps.prepared = None
             runtime.snapshots.hold_copies()
             try:
@@ -170,7 +192,7 @@ class SnapshotInstaller:
                     lambda: runtime.opened.wal.reset(meta.index, meta.term, hard_state)
                 )
                 faults.point("install.log_reset")
-                machine = await self._swaps.take_next_store()
+                machine = await self._swaps.take_next_store(source)
             finally:
                 runtime.snapshots.allow_copies()
             faults.point("install.store_replaced")

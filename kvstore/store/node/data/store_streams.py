@@ -11,9 +11,10 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
-from kvstore.base.tasks import TaskSet, cancel_and_wait, shielded
+from kvstore.base.tasks import TaskSet, running, shielded
+from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.interfaces import StorageContext
 from kvstore.store.node.limits import MAX_STREAM_GROWTH_BYTES, STREAM_GROWTH_CHECK_S
 from kvstore.store.node.threads import Worker
@@ -21,6 +22,12 @@ from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.snapshot_stream import SnapshotStream
 
 _LOG = logging.getLogger(__name__)
+
+
+class _Runtime(StorageContext, Protocol):
+    """The part of `MemberRuntime` that streams use."""
+
+    space: DiskSpace
 
 
 class OpenStream[S: SnapshotStream](NamedTuple):
@@ -33,7 +40,7 @@ class OpenStream[S: SnapshotStream](NamedTuple):
 class StoreStreams:
     """The streams in progress on one member."""
 
-    def __init__(self, runtime: StorageContext, make_worker: Callable[[], Worker]) -> None:
+    def __init__(self, runtime: _Runtime, make_worker: Callable[[], Worker]) -> None:
         self._runtime = runtime
         self._make_worker = make_worker
         self._streams: dict[SnapshotStream, Worker] = {}
@@ -50,11 +57,8 @@ class StoreStreams:
         opening = self._opening.spawn(self._open(worker, start))
         try:
             stream = await shielded(opening)
-            watching = asyncio.create_task(self._watch(stream))
-            try:
+            with running(self._watch(stream)):
                 yield OpenStream(stream, worker)
-            finally:
-                await cancel_and_wait(watching)
         finally:
             await shielded(self._close(opening, worker))
 
@@ -100,10 +104,15 @@ class StoreStreams:
 
     async def _spool(self, stream: SnapshotStream) -> None:
         files = self._runtime.opened.files
-        worker = self._streams.get(stream)
-        if worker is None:
-            return  # The stream ended before this task ran.
+        # The stream can end at any `await`, and its thread with it.
         try:
-            await worker.run(lambda: files.spool(stream))
+            with await self._runtime.space.reserve(
+                "a spool", stream.unspilled_bytes, essential=False
+            ):
+                if worker := self._streams.get(stream):
+                    await worker.run(lambda: files.spool(stream))
         except StorageError as error:
             _LOG.warning("cannot spool the rest of a backup or snapshot to a file: %s", error)
+            if worker := self._streams.get(stream):
+                stream.stop()
+                await worker.run(stream.close)

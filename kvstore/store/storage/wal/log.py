@@ -297,6 +297,12 @@ class Wal:
         half = len(entries) // 2
         return [*self._split(entries[:half]), *self._split(entries[half:])]
 
+    def new_segment_bytes(self, batch: WalBatch) -> int:
+        """Returns the size of the segment that the next batch starts, or 0 if it starts none."""
+        if self._writer.has_space(len(batch.records)):
+            return 0
+        return max(self._segment_bytes, HEADER_BYTES + padded(HEAD.size + len(batch.records)))
+
     def write(self, batch: WalBatch, sync: bool) -> None:
         """Appends a batch. With `sync`, it and all earlier batches are durable on return.
 
@@ -308,8 +314,8 @@ class Wal:
         self._unusable_reason = _INTERRUPTED
         try:
             if batch.records:
-                if not self._writer.has_space(len(batch.records)):
-                    self._begin_segment(HEADER_BYTES + padded(HEAD.size + len(batch.records)))
+                if segment_bytes := self.new_segment_bytes(batch):
+                    self._begin_segment(segment_bytes)
                 self._writer.append(batch.records, batch.crc)
                 for first, last, at, chain in batch.positions:
                     self._index.add(self._writer.mark(first, at, len(batch.records), chain), last)
@@ -384,6 +390,10 @@ class Wal:
     def segments_through(self, index: int) -> int:
         """Returns the number of segments that `release` would remove. Usable from any thread."""
         return self._writer.count_older(index)
+
+    def segment_end(self, index: int) -> int:
+        """Returns the last index that `release` would remove, or 0. Usable from any thread."""
+        return self._writer.last_of_older(index)
 
     def reset(self, index: int, term: int, hard_state: HardState) -> None:
         """Restarts the log after an installed snapshot. All batches must have been written.
