@@ -52,7 +52,7 @@ class BranchCache:
         end: bytes | None = None
         if not depth:
             return 0, start, end
-        for _ in range(depth - 1):
+        while depth := depth - 1:
             branch = self._branches.get(number) or self._new_branch(number)
             keys = branch.keys
             if keys is None:

@@ -178,7 +178,7 @@ class LmdbReadTxn:
         try:
             if self._trusts_keys:
                 # A cursor that was used before would first look at its leaf, which is not verified.
-                item = _find(spec, spec.seed, self.raw.cursor(spec.root), key)
+                item = _find(spec, spec.seed, self.raw.cursor(spec.root), key, stop)
             else:
                 item = _check_around(spec, spec.seed, self._cursor(spec), key)
         except lmdb.Error as error:
@@ -675,9 +675,11 @@ def _check_long(spec: LmdbTable, key: bytes) -> None:
         )
 
 
-def _find(spec: LmdbTable, seed: int, cursor: Any, key: bytes) -> tuple[bytes, bytes] | None:
-    """Returns the first raw record at or after `key`, after verifying it."""
-    if not cursor.set_range(key):
+def _find(
+    spec: LmdbTable, seed: int, cursor: Any, key: bytes, stop: bytes | None
+) -> tuple[bytes, bytes] | None:
+    """Returns the first raw record from `key` up to `stop`, after verifying it."""
+    if not cursor.set_range(key) or (stop is not None and cursor.key() >= stop):
         return None
     pair: tuple[bytes, bytes] = cursor.item()  # The compiled build can unpack this unchecked.
     found, stored = pair
@@ -701,7 +703,7 @@ def _check_around(
 
     The cursor is left at the predecessor, or without a position if there is none.
     """
-    item = _find(spec, seed, cursor, key)
+    item = _find(spec, seed, cursor, key, None)
     if cursor.last() if item is None else cursor.prev():
         pair: tuple[bytes, bytes] = cursor.item()
         found, stored = pair
