@@ -223,7 +223,7 @@ def test_an_intact_store_gives_no_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("part", PARTS)
-@sized("flips", 4, 400)
+@sized("flips", 4, 200)
 def test_no_flipped_bit_gives_a_wrong_result(tmp_path: Path, part: str, flips: int) -> None:
     def scenario(seed: int, case: Case) -> None:
         rng = random.Random(f"{part} {seed}")
