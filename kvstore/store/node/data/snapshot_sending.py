@@ -78,6 +78,8 @@ class SnapshotSender:
         to there, so that it makes progress even if transfers are slow or fail."""
         self._failed_streams: set[int] = set()
         """The followers that are sent a file on the next attempt."""
+        self.on_copied: Callable[[int], None] = lambda _peer_id: None
+        """Called with a follower that may have received this member's state."""
 
     def is_faster_than_log(self, fetch: Fetch) -> bool:
         """Returns whether a follower that needs these entries catches up sooner by a snapshot."""
@@ -162,7 +164,11 @@ class SnapshotSender:
         runtime = self._runtime
         message = runtime.core.raft.snapshot_message(peer_id, meta)
         _LOG.info("sending snapshot at index %d to %x", meta.index, peer_id)
-        return meta.index if await runtime.peers.send_snapshot(peer_id, message, content) else None
+        try:
+            is_accepted = await runtime.peers.send_snapshot(peer_id, message, content)
+        finally:
+            self.on_copied(peer_id)
+        return meta.index if is_accepted else None
 
     async def _checked(self, file: SnapshotFile, *, just_made: bool) -> SnapshotMeta:
         if not just_made and not await self._runtime.snapshots.verify(file):

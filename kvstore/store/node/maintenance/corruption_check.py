@@ -11,6 +11,9 @@ the next start (`log_repair`). Version 1.1 cannot do that, so the leader sends i
 Without a majority, the CORRUPT alarm stops all changes. It names no member, because operators would
 discard that member's data. A leader of version 1.1 also raises the alarm for an outvoted member.
 Either alarm is cleared when a repair begins.
+
+A member that receives a snapshot during the alarm has a copy of one side's data, so its agreement
+proves nothing. A second alarm names it, which tells every later leader not to count it.
 """
 
 from __future__ import annotations
@@ -54,6 +57,7 @@ class CorruptionChecker:
         self._resolving = asyncio.Lock()
         self.comparison = HistoryComparison(node)
         node.cluster.register_rpc(OUTVOTED, self._on_outvoted)
+        runtime.sender.on_copied = self._name_copy
 
     async def run(self) -> None:
         """Runs the leader's periodic check."""
@@ -63,8 +67,7 @@ class CorruptionChecker:
     @property
     def can_resolve_alarm(self) -> bool:
         """Whether a CORRUPT alarm is active that `resolve` may be able to clear."""
-        node = self._node
-        named = {member for member, alarm in node.machine.alarms if alarm == rpc_pb2.CORRUPT}
+        node, named = self._node, self._named
         return node.member_id in named or (bool(named) and node.is_leader)
 
     async def differing(self) -> list[int]:
@@ -75,7 +78,7 @@ class CorruptionChecker:
         own_id = self._node.member_id
         agreement = await self._compare()
         others = sorted(each for group in agreement.groups if own_id not in group for each in group)
-        if others and own_id in (agreement.majority(self._voters) or ()):
+        if others and own_id in (self._majority(agreement) or ()):
             summary = _names(others)
             _LOG.critical(
                 "the data of %s differs from that of this member and the majority", summary
@@ -93,7 +96,7 @@ class CorruptionChecker:
             agreement = await self._compare()
             if agreement.is_unanimous:
                 return
-            if (majority := agreement.majority(self._voters)) is not None:
+            if (majority := self._majority(agreement)) is not None:
                 await self._repair(agreement.members - majority, majority, agreement.where)
             elif node.is_leader:
                 _LOG.critical(
@@ -107,13 +110,30 @@ class CorruptionChecker:
     def _voters(self) -> tuple[int, ...]:
         return self._node.machine.conf_state().voters
 
+    @property
+    def _named(self) -> set[int]:
+        """The member IDs of the CORRUPT alarms."""
+        return {member for member, alarm in self._node.machine.alarms if alarm == rpc_pb2.CORRUPT}
+
+    def _majority(self, agreement: Agreement) -> frozenset[int] | None:
+        named = self._named
+        return agreement.majority(self._voters, named if UNKNOWN_MEMBER in named else ())
+
+    def _name_copy(self, member_id: int) -> None:
+        """Keeps a member that was sent disputed data from counting toward a majority."""
+        named = self._named
+        if UNKNOWN_MEMBER in named and member_id not in named:
+            _LOG.warning("member %x has copied data on which no majority agrees", member_id)
+            payload = _alarm_request(rpc_pb2.AlarmRequest.ACTIVATE, member_id)
+            self._node.write(CommandKind.ALARM, payload, lambda _result, _error: None, MEMBER)
+
     async def _compare(self) -> Agreement:
         """Compares again if there is no majority, because a member may have missed a request, or
         may have reached the revision in the middle of the comparison."""
         until = self._node.revision
         for _ in range(_ATTEMPTS):
             agreement = await self.comparison.run(until, paced=False)
-            if agreement.is_unanimous or agreement.majority(self._voters):
+            if agreement.is_unanimous or self._majority(agreement):
                 break
         return agreement
 
@@ -123,15 +143,16 @@ class CorruptionChecker:
         if not (is_outvoted or node.is_leader):
             return
         _LOG.critical("the data of %s differs from the majority's %s", _names(outvoted), where)
-        repaired = [UNKNOWN_MEMBER, node.member_id] if is_outvoted else [UNKNOWN_MEMBER]
+        cleared = [UNKNOWN_MEMBER, *sorted(majority | {node.member_id})]
         for member_id in sorted(outvoted - {node.member_id}):
             if await node.peer_rpc.try_call(member_id, OUTVOTED, where, PEER_CALL_TIMEOUT_S):
-                repaired.append(member_id)
+                cleared.append(member_id)
             elif not is_outvoted:
                 await self._force_snapshot(member_id)
+                cleared.append(member_id)
         try:
-            for member_id in repaired:
-                if (member_id, rpc_pb2.CORRUPT) in node.machine.alarms:
+            for member_id in cleared:
+                if member_id in self._named:
                     await self._clear_alarm(member_id)
             if is_outvoted:
                 await runtime.hand_over(majority & set(self._voters))
@@ -157,10 +178,8 @@ class CorruptionChecker:
             runtime.muted_peers.discard(member_id)
 
     async def _clear_alarm(self, member_id: int) -> None:
-        request = rpc_pb2.AlarmRequest(
-            action=rpc_pb2.AlarmRequest.DEACTIVATE, memberID=member_id, alarm=rpc_pb2.CORRUPT
-        )
-        await self._node.write_async(CommandKind.ALARM, request.SerializeToString(), MEMBER)
+        payload = _alarm_request(rpc_pb2.AlarmRequest.DEACTIVATE, member_id)
+        await self._node.write_async(CommandKind.ALARM, payload, MEMBER)
 
     async def _on_outvoted(self, where: Any) -> bool:
         if type(where) is not str:
@@ -174,6 +193,11 @@ class CorruptionChecker:
             "snapshots aside, and the next start repairs it from its peers."
         )
         self._runtime.discard_state(StopReason(StopKind.OUTVOTED, message))
+
+
+def _alarm_request(action: rpc_pb2.AlarmRequest.AlarmAction, member_id: int) -> bytes:
+    request = rpc_pb2.AlarmRequest(action=action, memberID=member_id, alarm=rpc_pb2.CORRUPT)
+    return request.SerializeToString()
 
 
 def _names(member_ids: Iterable[int]) -> str:

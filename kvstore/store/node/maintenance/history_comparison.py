@@ -54,13 +54,15 @@ class Agreement:
         """Whether all members that could be compared agree."""
         return len(self.groups) == 1
 
-    def majority(self, voters: Collection[int]) -> frozenset[int] | None:
+    def majority(
+        self, voters: Collection[int], uncounted: Collection[int] = ()
+    ) -> frozenset[int] | None:
         """Returns the group that has more than half of all voters, if there is one.
 
         Learners do not count, because they may all have copied one member's snapshot.
         """
-        quorum = len(voters) // 2 + 1
-        return next((each for each in self.groups if len(each & set(voters)) >= quorum), None)
+        quorum, counted = len(voters) // 2 + 1, set(voters) - set(uncounted)
+        return next((each for each in self.groups if len(each & counted) >= quorum), None)
 
     def split(self, values: dict[int, int], where: str) -> None:
         """Divides the groups by a value of each member, and drops the members that have none."""

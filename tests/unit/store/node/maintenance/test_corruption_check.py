@@ -23,7 +23,7 @@ from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import Nodes, get, put, running
+from tests.unit.store.node.nodes import Nodes, forget_logs, get, put, running
 
 
 @pytest.fixture(autouse=True)
@@ -275,6 +275,46 @@ async def test_alarm_names_no_member_without_a_majority(
         await nodes.start(others[0].config.name, nodes.urls("a", "b", "c"))
         await until_async(lambda: not leader.status.alarms(), timeout_s=120)
         await expect_repair(nodes, others[1])
+
+
+@on_loop
+async def test_a_copy_of_disputed_data_outvotes_nobody(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.store.node.peer_rpc.PEER_CALL_TIMEOUT_S", 0.2)
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader, (healthy, absent) = await filled(nodes)
+        await absent.stop()
+        damage(leader, 12)
+        await leader.maintenance.corruption_checker.run()
+        await forget_logs(leader)
+        copy = await nodes.start(absent.config.name, nodes.urls("a", "b", "c"))
+        await copy.linearize()
+        for node in (leader, copy, healthy):
+            await nodes.have_lead(node)
+            await node.maintenance.corruption_checker.resolve()
+            assert not any(each.stopped for each in nodes.by_name.values())
+        assert [member for member, _ in leader.status.alarms()] == [UNKNOWN_MEMBER, copy.member_id]
+
+
+@on_loop
+async def test_the_alarm_for_a_copy_is_cleared_once_the_others_are_a_majority(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.store.node.peer_rpc.PEER_CALL_TIMEOUT_S", 0.2)
+    async with running(tmp_path, *"abcde") as nodes:
+        leader, (odd, _, first, second) = await filled(nodes)
+        await first.stop()
+        await second.stop()
+        damage(odd, 12)
+        await leader.maintenance.corruption_checker.run()
+        await leader.maintenance.raise_alarm(rpc_pb2.CORRUPT, first.member_id)
+        for node in (first, second):
+            assert not odd.stopped
+            await nodes.start(node.config.name, nodes.urls(*"abcde"))
+            await nodes.by_name[node.config.name].linearize()
+            await leader.maintenance.corruption_checker.resolve()
+        await expect_repair(nodes, odd)
 
 
 @pytest.mark.parametrize(
