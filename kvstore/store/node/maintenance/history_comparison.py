@@ -28,11 +28,13 @@ from kvstore.store.node.peer_rpc import HASH_SPAN, MALFORMED_REQUEST, MALFORMED_
 from kvstore.store.statemachine import StateView
 from kvstore.store.statemachine.hashing import ChunkHash
 from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.tables import revision_key
 
 _LOG = logging.getLogger(__name__)
 
 _LOWER_REVISION: Final = -1
 """Stands for the hash of a member that lacks the revision. No CRC has this value."""
+_AFTER_ALL_REVISIONS: Final = b"\xff"
 
 
 @dataclass
@@ -99,9 +101,13 @@ class HistoryComparison:
             chunk = await self._hash_chunk(start, until)
             hashes = await self._hashes(agreement.members, chunk, until)
             first, last = int.from_bytes(chunk.start[:8]), int.from_bytes(chunk.stop[:8])
-            is_lower = _LOWER_REVISION in hashes.values()
-            where = "in the revision" if is_lower else f"between revisions {first} and {last}"
+            lower = [member for member, value in hashes.items() if value == _LOWER_REVISION]
+            where = "in the revision" if lower else f"between revisions {first} and {last}"
             agreement.split(hashes, where)
+            if len(lower) > 1:
+                # They may differ from each other too. Writes change a chunk that they have in part.
+                needed = 0 if node.revision == until else last
+                agreement.split(hashes | await self._hashes(frozenset(lower), chunk, needed), where)
             start = chunk.next
             if paced and start is not None and agreement.is_unanimous:
                 await asyncio.sleep(CORRUPTION_CHECK_DELAY_S)
@@ -112,23 +118,24 @@ class HistoryComparison:
         return agreement
 
     async def _compare_revisions(self, agreement: Agreement) -> None:
-        """Separates the members whose revision is higher than this member's.
+        """Separates the members whose revision is higher, and compares the history that they add.
 
         While writes go on, a higher revision proves nothing, but the next comparison then finds
         those writes at different revisions.
         """
         node = self._node
         revision = node.revision
-        request = [revision + 1, node.machine.compact_revision, b"", b""]
-        is_higher = {node.member_id: 0}
+        start = revision_key(revision + 1, 0)
+        request = [revision + 1, node.machine.compact_revision, start, _AFTER_ALL_REVISIONS]
+        hashes = {node.member_id: _LOWER_REVISION}
         for member_id in sorted(agreement.members - {node.member_id}):
             if (theirs := await self._request_hash(member_id, request)) is not None:
-                is_higher[member_id] = theirs != _LOWER_REVISION
-        if any(is_higher.values()):
+                hashes[member_id] = theirs
+        if max(hashes.values()) != _LOWER_REVISION:
             await node.linearize()
         if node.revision != revision:
-            is_higher = dict.fromkeys(is_higher, 0)
-        agreement.split(is_higher, "in the revision")
+            hashes = dict.fromkeys(hashes, _LOWER_REVISION)
+        agreement.split(hashes, "in the revision")
 
     async def _hash_chunk(self, start: bytes, until: int) -> ChunkHash:
         def reading(view: StateView) -> Job[ChunkHash]:

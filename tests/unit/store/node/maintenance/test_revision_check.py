@@ -10,12 +10,19 @@ from pathlib import Path
 import pytest
 
 from kvstore.errors import EtcdError
+from kvstore.pb import rpc_pb2
+from kvstore.store.node.maintenance.corruption_check import UNKNOWN_MEMBER
 from kvstore.store.node.node import Node
 from kvstore.store.statemachine.meta import save_state
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
-from tests.unit.store.node.maintenance.test_corruption_check import counted, expect_repair, filled
+from tests.unit.store.node.maintenance.test_corruption_check import (
+    counted,
+    damage,
+    expect_repair,
+    filled,
+)
 from tests.unit.store.node.nodes import put, running
 
 
@@ -98,3 +105,21 @@ async def test_members_that_lag_or_apply_entries_raise_no_alarm(tmp_path: Path) 
                 await leader.maintenance.corruption_checker.run()
                 assert not await late.maintenance.corruption_checker.differing()
         assert not leader.status.alarms() and counted(leader) == (6, 0)
+
+
+@pytest.mark.parametrize("direction", ["lower", "higher"])
+@on_loop
+async def test_members_that_differ_in_their_history_are_no_majority_by_their_revision(
+    tmp_path: Path, direction: str
+) -> None:
+    async with running(tmp_path, "a", "b", "c") as nodes:
+        leader, others = await filled(nodes)
+        for node in [leader] if direction == "lower" else others:
+            await skip_revisions(node)
+        if direction == "higher":  # Only the followers have this revision.
+            await put(leader, b"k")
+            await others[0].linearize()
+        damage(others[0], -1)
+        await leader.maintenance.corruption_checker.run()
+        assert not any(node.stopped for node in nodes.by_name.values())
+        assert leader.status.alarms() == [(UNKNOWN_MEMBER, rpc_pb2.CORRUPT)]
