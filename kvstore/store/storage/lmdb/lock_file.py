@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import sys
 import time
 from pathlib import Path
 from typing import Any, Final
@@ -20,6 +21,10 @@ _CACHE_LINE_BYTES: Final = 64
 """The space for the writer's mutex and for each reader, which end the file."""
 _MUTEX_STATE_BYTES: Final = 24
 """The rest of a mutex is only used while it is locked."""
+_OWNER_DIED: Final = (1 << 30).to_bytes(4, sys.byteorder)
+"""What the kernel writes to the start of a mutex whose holder has ended. LMDB recovers from it."""
+_KIND_AT: Final = 16
+"""Only the fields before a mutex's kind describe its holder."""
 _HELD_S_MAX: Final = 3.0
 _HELD_POLL_S: Final = 0.001
 """Another process holds the readers' mutex for microseconds, unless it is descheduled."""
@@ -42,11 +47,13 @@ class LockFile:
         self._writer_unlocked: Final = self._memory[self._writer_mutex]
 
     def can_read(self) -> bool:
-        """Returns whether the readers' mutex is unlocked, after waiting for it if necessary."""
+        """Returns whether the readers' mutex can be locked, after waiting for it if necessary."""
         waited_s = 0.0
         while not self._memory.closed and (
-            self._memory[self._readers_mutex] != self._readers_unlocked
+            (mutex := self._memory[self._readers_mutex]) != self._readers_unlocked
         ):
+            if mutex.startswith(_OWNER_DIED) and mutex.endswith(self._readers_unlocked[_KIND_AT:]):
+                break
             if waited_s >= _HELD_S_MAX:
                 return False
             time.sleep(_HELD_POLL_S)

@@ -6,6 +6,8 @@ return a wrong result or block. Each case therefore runs in a process of its own
 
 from __future__ import annotations
 
+import ctypes
+import mmap
 import os
 import random
 import re
@@ -15,7 +17,7 @@ import struct
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -24,6 +26,7 @@ import lmdb
 import pytest
 
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
+from kvstore.store.storage.limits import SPARE_TXNS
 from kvstore.store.storage.lmdb import lock_file
 from kvstore.store.storage.lmdb.page_checksums import PageChecksums
 from kvstore.store.storage.lmdb.store import LmdbStore
@@ -298,6 +301,26 @@ def test_no_flipped_bit_of_the_lock_file_gives_a_wrong_result(
     outcomes = {bit: outcome(tmp_path, partial(scenario, bit)) for bit in bits}
     allowed = (RIGHT, DETECTED, *CRASHES)
     assert {bit: code for bit, code in outcomes.items() if code not in allowed} == {}
+
+
+@pytest.mark.parametrize(("major_version", "mutex_at"), [(0, 8), (1, 24)])
+def test_a_reader_that_is_killed_with_the_mutex_does_not_condemn_the_store(
+    tmp_path: Path, major_version: int, mutex_at: int
+) -> None:
+    case = Case(tmp_path / "store.mdb", major_version)
+    if not (child := os.fork()):
+        try:
+            memory = mmap.mmap(os.open(case.lock_path, os.O_RDWR), 0)
+            mutex = ctypes.c_char.from_buffer(memory, mutex_at)
+            ctypes.CDLL(None).pthread_mutex_lock(ctypes.byref(mutex))
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+    with closing(case.store), ExitStack() as views:
+        for _ in range(SPARE_TXNS + 1):  # Only a new reader locks the mutex.
+            views.enter_context(closing(case.store.read()))
+        case.use()
+    assert not case.errors
 
 
 def test_a_search_does_not_depend_on_the_leaf_of_the_last_one(tmp_path: Path) -> None:
