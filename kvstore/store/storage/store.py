@@ -181,8 +181,8 @@ class Store(Protocol):
         """Raises StoreCorruptError unless the file is as the last commit left it.
 
         Only this process knows that commit, so it must call this when another one reads the file.
-        It runs in a thread. It skips tables that only grow: their records cannot be outdated, and
-        the reader verifies their checksums, order and number.
+        It runs in a thread. Of a table that only grows, it verifies the end: the records cannot be
+        outdated, and the reader verifies their checksums, order and number.
         """
 
     def sync(self) -> None:

@@ -15,7 +15,7 @@ The overflow pages of a table need no checksum here, because each belongs to one
 from __future__ import annotations
 
 import struct
-from collections.abc import Container
+from collections.abc import Collection
 from typing import Final
 
 from kvstore.store.storage.lmdb.branch_cache import BranchCache, Leaf
@@ -24,6 +24,7 @@ from kvstore.store.storage.lmdb.page_checksums import PageChecksums
 from kvstore.store.storage.lmdb.page_format import PageFormat, Tree
 
 _EMPTY: Final[Tree] = (0, 0)
+_AFTER_ALL_KEYS: Final = b"\xff" * 511
 _LEAVES: Final = 1
 _OVERFLOW: Final = 0
 """The lowest levels of a tree. Levels count upward, because a tree grows at its root."""
@@ -109,10 +110,15 @@ class CommitPages:
         """Verifies the list from which the next commit takes its pages."""
         self._checksums.verify_all(self._free_list_pages, self.transaction)
 
-    def verify_all(self, skipped: Container[str]) -> None:
-        """Verifies every page that has a checksum, except those of the `skipped` databases."""
+    def verify_all(self, skipped: Collection[str]) -> None:
+        """Verifies every page that has a checksum, but only the last leaf of a `skipped` database.
+
+        That leaf both gains and loses records, so their number cannot show that it is outdated.
+        """
         self.verify_table_records()
         self.verify_free_list()
+        for name in skipped:
+            self.verify_range(name, _AFTER_ALL_KEYS, None, None)
         for depth, root in [tree for name, tree in self._tables.items() if name not in skipped]:
             numbers = {root}
             for _ in range(depth - _LEAVES):

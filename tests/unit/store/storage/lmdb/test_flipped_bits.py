@@ -323,6 +323,24 @@ def test_a_reader_that_is_killed_with_the_mutex_does_not_condemn_the_store(
     assert not case.errors
 
 
+@pytest.mark.parametrize("records", [3, 300])
+def test_an_outdated_last_leaf_of_a_growing_table_is_noticed(tmp_path: Path, records: int) -> None:
+    """If records were added and removed, its checksums, order and number of records are right."""
+    path, versions = tmp_path / "store.mdb", []
+    with closing(LmdbStore(path, [TableSpec(TABLE, grows=True)])) as store:
+        for number in range(records + 8):
+            with closing(store.write()) as txn:
+                txn.delete(TABLE, b"key%04d" % (number - 1 if number >= records else -1))
+                txn.put(TABLE, b"key%04d" % number, bytes(50))
+                txn.commit()
+            versions = [*versions[-1:], (path.read_bytes(), b"key%04d" % number)]
+        earlier, later = (data.index(key) // PAGE_BYTES * PAGE_BYTES for data, key in versions)
+        store.verify_pages()
+        overwrite(path, later + 8, versions[0][0][earlier + 8 : earlier + PAGE_BYTES])
+        with pytest.raises(StoreCorruptError, match="page checksum mismatch"):
+            store.verify_pages()
+
+
 def test_a_search_does_not_depend_on_the_leaf_of_the_last_one(tmp_path: Path) -> None:
     """LMDB stays on a cursor's leaf if that leaf's first and last key enclose the new key."""
     case = Case(tmp_path / "store.mdb")
