@@ -347,14 +347,14 @@ class CatchUp:
         responses: dict[object, EncodedResponse | None] = {}
         revision = previous.view().revision
         found.end_at(reached)
-        events = found.events
+        events, copy_bytes = found.events, 0
         for steps, watcher in enumerate(list(watched_range.watchers), start=1):
             if watcher.state is WatcherState.BEHIND and watcher.next_revision <= reached:
                 first = bisect_left(events, watcher.next_revision, key=_revision)
                 in_chunks = watcher.next_revision <= found.chunk_revision
                 # Watchers with the same options and position share one response.
                 form = (first, in_chunks, watcher.variant)
-                if form not in responses and self._memory.events.is_full:
+                if form not in responses and not self._has_room(copy_bytes):
                     continue  # It would need another copy of the events.
                 if form not in responses:
                     selected = SharedEvent.filtered(events[first:], watcher.filter_mask)
@@ -364,6 +364,7 @@ class CatchUp:
                         self._encoder.response(revision, watcher, fields) if fields else None
                     )
                     message = (response := responses[form]) and response.messages[0]
+                    copy_bytes = response.size_bytes if response else 0
                     if (
                         type(message) is LazyMessage
                         and len(responses) <= limits.ASSEMBLED_RESPONSES_MAX
@@ -372,6 +373,14 @@ class CatchUp:
                 self._queue(watcher, responses[form], reached)
             if steps % limits.SLICE_STEPS == 0:
                 yield
+
+    def _has_room(self, copy_bytes: int) -> bool:
+        """Returns whether another response can be queued, and then sent, within the account."""
+        events = self._memory.events
+        return not events.is_full and (
+            copy_bytes <= events.modest_bytes
+            or self._memory.responses.admits(0, events.used_bytes + 2 * copy_bytes)
+        )
 
     def _queue(self, watcher: Watcher, response: EncodedResponse | None, reached: int) -> None:
         """Queues a watcher's missed events up to `reached`, or blocks it if its stream is full."""

@@ -104,6 +104,8 @@ class _FairQueue:
         self._queues: OrderedDict[str, deque[Read]] = OrderedDict()
         self.length = 0
         """The total number of queued reads."""
+        self.untried: deque[Read] = deque()
+        """The reads that were their client's only one when they were queued."""
 
     def join(self, read: Read) -> None:
         name = read.queue_key
@@ -111,6 +113,24 @@ class _FairQueue:
         if queue is None:
             queue = self._queues[name] = deque()
         queue.append(read)
+        self.length += 1
+        if len(queue) == 1 and read.caller is not None and len(self.untried) < MAX_WAITING_READS:
+            self.untried.append(read)
+
+    def take_untried(self) -> Read | None:
+        """Dequeues a client's only read, if it has not been tried without a view of its own."""
+        while self.untried:
+            read = self.untried.popleft()
+            queue = self._queues.get(read.queue_key)
+            if queue is not None and len(queue) == 1 and queue[0] is read:
+                del self._queues[read.queue_key]
+                self.length -= 1
+                return read
+        return None
+
+    def put_back(self, read: Read) -> None:
+        """Reverses `take_untried`."""
+        self._queues[read.queue_key] = deque([read])
         self.length += 1
 
     def next(self, running: Sequence[str]) -> Read | None:
@@ -136,6 +156,7 @@ class _FairQueue:
         """Removes all reads and returns them."""
         reads = [read for queue in self._queues.values() for read in queue]
         self._queues.clear()
+        self.untried.clear()
         self.length = 0
         return reads
 
@@ -185,6 +206,10 @@ class ReadJobs:
             self._short or (self._long.length and len(self._running) < MAX_PINNED_VIEWS)
         ):
             self._begin(began)
+        if not self._long.length:
+            self._long.untried.clear()
+        elif not self.paused and len(self._running) >= MAX_PINNED_VIEWS:
+            self._try_one()
         if self._running:
             self._continue_one(began)
         return self.busy
@@ -221,6 +246,21 @@ class ReadJobs:
                     return
         finally:
             shared.drop()
+
+    def _try_one(self) -> None:
+        """Gives a queued read one slice while all views are taken, so that a small range does not
+        wait for large ones. If that is not enough, it starts again when its turn comes."""
+        read = self._long.take_untried()
+        if read is None:
+            return
+        shared = _SharedView(self._machine().view(), self._clock())
+        current = _Job(read.start(shared.view), read, shared)
+        self._slice(current)
+        if self._running and self._running[-1].read is read:
+            self._running.pop()
+            current.job.close()
+            shared.drop()
+            self._long.put_back(read)
 
     def _move_to_back(self, queue_key: str) -> None:
         """Moves a client's short reads to the back of the queue.
