@@ -447,7 +447,8 @@ class MemberFiles:
         """Sets the store aside, and first the snapshots, which may have been copied from it."""
         for file in self.snapshots():
             self.disk.rename(file.path, file.path.with_name(file.path.name + DAMAGED_SUFFIX))
-        self.disk.sync_dir(self._snapshot_volume)
+        if self.disk.exists(self.snapshot_dir):
+            self.disk.sync_dir(self.snapshot_dir)
         self.close_store()
         self.quarantine_store(reason)
 
