@@ -39,6 +39,8 @@ from kvstore.store.storage.errors import DirectoryLockedError, DiskError, EtcdDi
 from kvstore.store.storage.fault_points import disk_point
 
 STORE_NAME: Final = "store.mdb"
+NEXT_STORE_NAME: Final = "next.mdb"
+"""The store that is about to replace the open one."""
 DAMAGED_SUFFIX: Final = ".damaged"
 """Appended to the name of a corrupt segment or snapshot, which is kept for inspection."""
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -54,7 +56,7 @@ class Layout:
         self.snap = self.member / "snap"
         self.db = self.member / "db"
         self.store = self.db / STORE_NAME
-        self.next_store = self.db / "next.mdb"
+        self.next_store = self.db / NEXT_STORE_NAME
         self.received_store = self.db / "next.received"
         self.discarded_store = self.db / f"{STORE_NAME}.aside"
         self.store_mark = self.db / "store.mark"

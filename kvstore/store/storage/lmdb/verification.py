@@ -30,7 +30,7 @@ from kvstore.store.storage.errors import (
     StoreCorruptError,
     StoreFailedError,
 )
-from kvstore.store.storage.layout import STORE_NAME
+from kvstore.store.storage.layout import NEXT_STORE_NAME, STORE_NAME
 from kvstore.store.storage.lmdb.pages import Leaf, PageVerifier, Read, leaf_summarizer
 from kvstore.store.storage.store import TableSpec, database_names
 from kvstore.store.storage.subprocesses import enter_background, run_module
@@ -216,7 +216,7 @@ def _read_pages(
 
 
 if __name__ == "__main__":
-    enter_background(is_awaited=sys.argv[2] == _START)
+    enter_background(is_awaited=sys.argv[2] == _START or Path(sys.argv[1]).name == NEXT_STORE_NAME)
     try:
         check = _check_for_start if sys.argv[2] == _START else _first_problem
         os.write(1, b"\n" + json.dumps(check(Path(sys.argv[1]), sys.argv[3:])).encode())
