@@ -115,8 +115,8 @@ class HttpServers:
         """Creates the main server and the metrics-only server."""
         from kvstore.frontends.http.app import make_app
         from kvstore.frontends.http.collectors import (
+            AccountCollector,
             HealthCollector,
-            MemoryCollector,
             NodeCollector,
             OsCollector,
             PortsCollector,
@@ -131,7 +131,7 @@ class HttpServers:
             HealthCollector(metrics),
             OsCollector(),
             PortsCollector(),
-            MemoryCollector(),
+            AccountCollector(node),
         ):
             metrics.registry.register(collector)
         request_s = 5.0 + 2 * config.node.election_ms / 1000

@@ -71,7 +71,7 @@ class Target:
         url = f"http://127.0.0.1:{self.member.ports[HTTP]}/metrics"
         with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response:
             text = response.read().decode()
-        return sum(map(float, re.findall(r"(?m)^kvstore_client_memory_bytes\S* (\S+)", text)))
+        return sum(map(float, re.findall(r"(?m)^kvstore_account_reserved_bytes\S* (\S+)", text)))
 
     def write_and_read(self) -> float:
         """Returns the time that a put and a linearizable read take."""

@@ -255,43 +255,46 @@ class OsCollector(Collector):
         )
 
 
-class MemoryCollector(Collector):
-    """Exports the shares of the member's account of memory."""
+class AccountCollector(Collector):
+    """Exports the shares of the member's account: memory, and the work and growth of writes."""
+
+    def __init__(self, node: Node) -> None:
+        self._shares = [*MEMORY.shares, node.admission.work, node.admission.growth]
 
     def collect(self) -> Iterator[Metric]:
         for family, name, text, value in (
             (
                 GaugeMetricFamily,
-                "kvstore_client_memory_bytes",
-                "Memory that is reserved for clients",
+                "kvstore_account_reserved_bytes",
+                "Bytes that are reserved for clients",
                 attrgetter("used_bytes"),
             ),
             (
                 GaugeMetricFamily,
-                "kvstore_client_memory_limit_bytes",
-                "Memory that may be reserved for clients",
+                "kvstore_account_limit_bytes",
+                "Bytes that may be reserved for clients",
                 attrgetter("limit_bytes"),
             ),
             (
                 GaugeMetricFamily,
-                "kvstore_client_memory_waiting",
-                "Requests that are waiting for memory",
+                "kvstore_account_waiting",
+                "Requests that are waiting for a reservation",
                 lambda share: len(share.waiting),
             ),
             (
                 CounterMetricFamily,
-                "kvstore_client_memory_rejections",
-                "Requests rejected for lack of memory",
+                "kvstore_account_rejections",
+                "Requests rejected for lack of a reservation",
                 attrgetter("rejections"),
             ),
             (
                 CounterMetricFamily,
-                "kvstore_client_memory_evictions",
+                "kvstore_account_evictions",
                 "Connections and streams closed to reclaim memory",
                 attrgetter("evictions"),
             ),
         ):
-            values = {share.name: value(share) for share in MEMORY.shares}
+            values = {share.name: value(share) for share in self._shares}
             yield by_label(family, name, f"{text}, by share.", "share", values)
 
 

@@ -58,6 +58,7 @@ class Layout:
         self.store = self.db / STORE_NAME
         self.next_store = self.db / NEXT_STORE_NAME
         self.received_store = self.db / "next.received"
+        self.replaced_store = self.db / "store.replaced"
         self.discarded_store = self.db / f"{STORE_NAME}.aside"
         self.store_mark = self.db / "store.mark"
         self.lock_file = self.member / "lock"

@@ -144,6 +144,7 @@ class MemberFiles:
         shutil.rmtree(self._layout.member / _SCRATCH, ignore_errors=True)
         self.drop_next_store()
         self.disk.unlink(self.received_store)
+        self.disk.unlink(self._layout.replaced_store)
         self.disk.unlink(self._lock_of(self._next_store))
         self.disk.unlink(self._next_store.with_suffix(".tmp"))  # from version 1.1
 
@@ -533,10 +534,12 @@ class MemberFiles:
         self.disk.unlink(self._lock_of(self._layout.store))
         if not self._is_next_store_synced:
             # Its snapshot is durable, so it need not be. ext4 would write it back during a rename
-            # that replaces a file.
+            # that replaces a file, and removing a large file first would leave no store for long.
             self.thaw_store()
-            self.disk.unlink(self._layout.store)
+            if self.disk.exists(self._layout.store):
+                self.disk.rename(self._layout.store, self._layout.replaced_store)
         self.disk.rename(self._next_store, self._layout.store)
+        self.disk.unlink(self._layout.replaced_store)
         disk_point("swap.after_rename", self._layout.store)
         self.disk.sync_dir(self._layout.db)
         disk_point("swap.after_dir_sync", self._layout.store)

@@ -251,7 +251,10 @@ class WriteAdmission:
                 await reservations.take(cost)
                 return Measurement(cost, None)
         except TimeoutError:
-            raise (STOPPED if self._is_closed else TOO_MANY_REQUESTS) from None
+            if self._is_closed:
+                raise STOPPED from None
+            self.work.rejections += 1
+            raise TOO_MANY_REQUESTS from None
         finally:
             self._waiting.discard(timeout)
 

@@ -41,7 +41,8 @@ async def test_long_delete_commits_in_a_thread_while_puts_continue(tmp_path: Pat
         with small[0], small[1], small[2]:
             request = rpc_pb2.DeleteRangeRequest(key=b"k", range_end=b"l").SerializeToString()
             delete = asyncio.ensure_future(node.write_async(CommandKind.DELETE_RANGE, request))
-            await asyncio.sleep(0)
+            while not (runtime_of(node).core.proposals or delete.done()):  # noqa: ASYNC110
+                await asyncio.sleep(0)  # It is measured first, and no time may pass.
             first = await put(node, b"x")
             assert not delete.done()
             result = await delete

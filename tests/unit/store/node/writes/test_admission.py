@@ -205,7 +205,7 @@ async def test_a_write_that_gets_no_turn_is_rejected_before_it_times_out(tmp_pat
         began = node.clock()
         with pytest.raises(EtcdError) as raised:
             await txn(node, *compares(1))
-        assert raised.value == TOO_MANY_REQUESTS
+        assert (raised.value, work.rejections) == (TOO_MANY_REQUESTS, 1)
         assert node.clock() - began < runtime_of(node).timing.request_s
 
         waiting = asyncio.ensure_future(txn(node, *compares(1)))
