@@ -82,6 +82,9 @@ WITHOUT_SUCH_TASKS = {
     *("frontends/grpc/keys.py", "registry/changes.py", "registry/health/reserve.py"),
     *("registry/health/heartbeats.py", "store/node/membership/changes.py", "store/node/kv.py"),
     *("extensions/consul/catalog/registration.py", "store/node/users.py"),
+    "store/node/writes/admission.py",
+    # It only clears an alarm, after a majority has just confirmed its history.
+    "store/node/maintenance/corruption_check.py",
     # They only add or update.
     *("extensions/mesh/ext_authz/grant_server.py", "extensions/mesh/ext_authz/usage_recorder.py"),
     "server/root_password.py",

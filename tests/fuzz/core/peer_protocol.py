@@ -227,7 +227,7 @@ class _PeerPort(_Port):
             local.received_store,
             OsDisk(sync=False),
             self._worker,
-            self._worker,
+            ThreadWorker("fuzz-extraction"),
             local.on_snapshot,
         )
         self._server = PeerServer(peers)
