@@ -65,6 +65,8 @@ class Snapshots:
         self._replacing_log_to: int | None = None
         """The last index before the segment that an unfinished `replace_log` has started."""
         self._copies_held = False
+        self.is_writing = False
+        """Whether a snapshot is being copied from the store, or verified."""
         self._periodic: asyncio.Task[None] | None = None
         self._periodic_index = 0
         """The applied index when the last periodic snapshot began, or 0 if it was canceled."""
@@ -207,10 +209,13 @@ class Snapshots:
             raise CopyCanceledError(self._files.snapshot_dir)
         runtime.core.applier.flush()
         awaited |= self._files.is_frozen
-        with runtime.metrics.backend_snapshot_seconds.time():
-            snapshot = await runtime.copies.run(
-                lambda: self._files.write_snapshot(runtime.cluster_id, stop=stop, awaited=awaited)
-            )
+        write = partial(self._files.write_snapshot, runtime.cluster_id, stop=stop, awaited=awaited)
+        self.is_writing = True
+        try:
+            with runtime.metrics.backend_snapshot_seconds.time():
+                snapshot = await runtime.copies.run(write)
+        finally:
+            self.is_writing = False
         self.latest = snapshot
         _LOG.info("saved snapshot at index %d, term %d", snapshot.index, snapshot.term)
         await runtime.space.thaw()

@@ -51,6 +51,13 @@ class StoreGrowth:
         if not self._runtime.core.jobs.paused and self._file_bytes > self._limit_bytes:
             self.limit_reached.set()
 
+    def reader_ended(self) -> None:
+        """Lets a file at its limit reuse the pages that a reader has kept, but not grow further."""
+        if self.limit_reached.is_set() and self._limit_bytes == self._quota_limit_bytes:
+            self._limit_bytes = self._runtime.opened.files.store_sizes().total_bytes
+            self.limit_reached.clear()
+            self._update()
+
     def defragmented(self, overshoot_bytes: int) -> None:
         """Lets the file grow again after an attempt to defragment it, however little that gained.
 

@@ -16,7 +16,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.base.tasks import wait_event
 from kvstore.errors import EtcdError, detach
-from kvstore.store.node.limits import DEFRAG_CHECK_S, DEFRAG_RETRY_S, PEER_CALL_TIMEOUT_S
+from kvstore.store.node.limits import (
+    DEFRAG_CHECK_S,
+    DEFRAG_RETRY_S,
+    PEER_CALL_TIMEOUT_S,
+    SPACE_WAIT_S,
+)
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
 
 if TYPE_CHECKING:
@@ -54,6 +59,7 @@ class AutoDefrag:
             # The different intervals keep two members from declining each other every time.
             rank = sum(member < runtime.member_id for member in runtime.core.machine.members)
             await wait_event(growth.limit_reached, DEFRAG_CHECK_S * (1 + rank / 10))
+            await self._wait_for_snapshot()
             if runtime.swaps.is_active:
                 await runtime.swaps.wait_idle()
                 growth.limit_reached.clear()  # The next tick examines the new store.
@@ -61,6 +67,15 @@ class AutoDefrag:
                 await self._attempt(is_urgent=True)
             elif runtime.core.clock() >= self._retry_at and runtime.core.machine.swept:
                 await self._check()
+
+    async def _wait_for_snapshot(self) -> None:
+        """The file grows while a snapshot reads it. If the defragmentation that this causes
+        canceled the snapshot, the next snapshot would cause another."""
+        snapshots = self._runtime.snapshots
+        if snapshots.is_writing:
+            while snapshots.is_writing:  # noqa: ASYNC110 - there is no event
+                await asyncio.sleep(SPACE_WAIT_S)
+            self._runtime.space.growth.reader_ended()
 
     async def _check(self) -> None:
         runtime = self._runtime

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -14,8 +15,8 @@ from kvstore.store.node.node import Node
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
-from tests.unit.store.node.maintenance.test_space import MANUAL, QUOTA, commit, write
-from tests.unit.store.node.nodes import put, running
+from tests.unit.store.node.maintenance.test_space import BY_SIZE, MANUAL, QUOTA, commit, write
+from tests.unit.store.node.nodes import put, running, stall
 
 
 def file_bytes(node: Node) -> int:
@@ -78,3 +79,32 @@ async def test_new_data_passes_the_quota_by_little(tmp_path: Path, percent: int)
             with suppress(EtcdError):
                 await put(node, b"%d" % number, bytes(size))
         assert node.status.alarms() and QUOTA <= node.machine.used_bytes < QUOTA * 1.125
+
+
+async def rewrite_until(node: Node, is_done: Callable[[], bool]) -> None:
+    """Makes the file grow as long as a reader keeps it from reusing pages."""
+    while not is_done():
+        await write(node, b"k", QUOTA // 32)
+        await asyncio.sleep(0.3)  # The size includes the write once it has been flushed.
+
+
+@pytest.mark.parametrize("share", [1.3, 1.55, 1.75])
+@on_loop
+async def test_a_snapshot_that_makes_the_file_grow_is_completed(
+    tmp_path: Path, share: float
+) -> None:
+    """If a defragmentation canceled it, the next snapshot would cause the next one."""
+    async with running(tmp_path, "a", **BY_SIZE) as nodes:
+        runtime = runtime_of(node := nodes.by_name["a"])
+        await asyncio.sleep(3)
+        resume = stall(runtime.copies)
+        snapshot = asyncio.create_task(runtime.snapshots.make())
+        try:
+            with closing(runtime.opened.files.store.read()):
+                await rewrite_until(node, lambda: node.machine.file_bytes > QUOTA * share)
+                await asyncio.sleep(7)
+        finally:
+            resume()
+        assert (await snapshot).path.exists()
+        await write(node, b"k")
+        await until_async(lambda: file_bytes(node) < QUOTA, timeout_s=60)
