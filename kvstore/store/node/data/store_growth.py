@@ -40,6 +40,11 @@ class StoreGrowth:
     def _file_bytes(self) -> int:
         return self._runtime.core.machine.file_bytes
 
+    @property
+    def awaits_copy(self) -> bool:
+        """Whether applies wait for a defragmented store or a snapshot."""
+        return self.limit_reached.is_set() or self._runtime.opened.files.is_frozen
+
     def allow(self, growth_bytes: int) -> None:
         """Lets the file grow by this much from its current size."""
         if not self._runtime.core.jobs.paused:  # Otherwise the store may be closed.

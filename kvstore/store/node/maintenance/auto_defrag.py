@@ -4,14 +4,16 @@ A member announces its intent, and then asks all others whether they can spare i
 that do so concurrently, at least one sees the other's intent. No leader is involved, so a leader
 change cannot start a second defragmentation.
 
-A member does not ask if its file is close to its limit, or its disk needs the space (see
-`disk_space`), because it would soon stop serving anyway.
+A member whose file is close to its limit waits only for other defragmentations. It does not ask at
+all if the file is at its limit, or its disk needs the space (see `disk_space`), because it would
+soon stop serving anyway.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.base.tasks import wait_event
@@ -19,6 +21,7 @@ from kvstore.errors import EtcdError, detach
 from kvstore.store.node.limits import (
     DEFRAG_CHECK_S,
     DEFRAG_RETRY_S,
+    DISK_CHECK_S,
     PEER_CALL_TIMEOUT_S,
     SPACE_WAIT_S,
 )
@@ -35,19 +38,27 @@ _WORTHWHILE_BYTES: Final = 64 * 1024**2
 """The free pages for which a member with little disk space defragments its store."""
 
 
+class _Urgency(Enum):
+    ROUTINE = auto()
+    NEAR_LIMIT = auto()
+    IMMEDIATE = auto()
+
+
 class AutoDefrag:
     """Defragments this member, and responds when the others intend to."""
 
     def __init__(self, runtime: MemberRuntime) -> None:
         self._runtime = runtime
         self._intends = False
-        self._retry_at = 0.0
+        self._retry_at = dict.fromkeys(_Urgency, 0.0)
+        """A routine attempt may fail for lack of the space that an urgent one frees."""
         runtime.register_rpc(_METHOD, self._can_spare)
 
     async def _can_spare(self, _request: Any) -> bool:
         """Returns whether this member is healthy and up to date."""
         runtime = self._runtime
-        if self._intends or runtime.swaps.is_active or runtime.disk_monitor.problem:
+        is_busy = self._intends or runtime.swaps.is_active or runtime.space.growth.awaits_copy
+        if is_busy or runtime.disk_monitor.problem:
             return False
         await runtime.loop.linearize()
         return not runtime.repairing
@@ -64,9 +75,19 @@ class AutoDefrag:
                 await runtime.swaps.wait_idle()
                 growth.limit_reached.clear()  # The next tick examines the new store.
             elif growth.limit_reached.is_set():
-                await self._attempt(is_urgent=True)
-            elif runtime.core.clock() >= self._retry_at and runtime.core.machine.swept:
-                await self._check()
+                await self._attempt(_Urgency.IMMEDIATE)
+            elif (urgency := self._urgency()) and runtime.core.clock() >= self._retry_at[urgency]:
+                await self._attempt(urgency)
+
+    async def hand_over_while_waiting(self) -> None:
+        """Transfers leadership while applies wait, because the leader then renews no lease."""
+        runtime, monitor = self._runtime, self._runtime.disk_monitor
+        while True:
+            await asyncio.sleep(DISK_CHECK_S)
+            if runtime.core.is_leader and runtime.space.growth.awaits_copy:
+                responses = await self._ask(monitor.leader_candidates)
+                if runtime.space.growth.awaits_copy:
+                    await runtime.hand_over(each for each in responses if responses[each])
 
     async def _wait_for_snapshot(self) -> None:
         """The file grows while a snapshot reads it. If the defragmentation that this causes
@@ -77,8 +98,11 @@ class AutoDefrag:
                 await asyncio.sleep(SPACE_WAIT_S)
             self._runtime.space.growth.reader_ended()
 
-    async def _check(self) -> None:
+    def _urgency(self) -> _Urgency | None:
+        """Returns None if no defragmentation is due."""
         runtime = self._runtime
+        if not runtime.core.machine.swept:
+            return None
         total, in_use = runtime.opened.files.store_sizes()
         quota = max(runtime.config.quota_bytes, 0) or DEFAULT_QUOTA_BYTES
         packed = in_use - runtime.core.machine.repacking_gain_bytes
@@ -86,54 +110,63 @@ class AutoDefrag:
         is_needed = total - packed >= max(quota, packed) // 4 and (
             total >= quota * 0.9 or in_use <= total // 4
         )
-        is_near_limit = (
-            is_needed and total >= quota * _NEAR_LIMIT and runtime.space.growth.has_limit
-        )
-        if is_near_limit or (
-            runtime.space.account.is_tight and total - in_use >= _WORTHWHILE_BYTES
-        ):
-            await self._attempt(is_urgent=True)
-        elif is_needed and not (runtime.disk_monitor.problem or runtime.repairing):
-            await self._attempt(is_urgent=False)
+        if runtime.space.account.is_tight and total - in_use >= _WORTHWHILE_BYTES:
+            return _Urgency.IMMEDIATE
+        if is_needed and total >= quota * _NEAR_LIMIT and runtime.space.growth.has_limit:
+            return _Urgency.NEAR_LIMIT
+        if is_needed and not (runtime.disk_monitor.problem or runtime.repairing):
+            return _Urgency.ROUTINE
+        return None
 
-    async def _attempt(self, *, is_urgent: bool) -> None:
+    async def _attempt(self, urgency: _Urgency) -> None:
         runtime = self._runtime
         before = runtime.opened.files.store_sizes().total_bytes
         overshoot_bytes = runtime.space.growth.overshoot_bytes
         self._intends = True
         try:
-            if not (is_urgent or await self._take_turn()):
+            if not await self._take_turn(urgency):
                 return
-            await runtime.swaps.defragment(essential=is_urgent)
+            await runtime.swaps.defragment(essential=urgency is not _Urgency.ROUTINE)
             after = runtime.opened.files.store_sizes().total_bytes
             _LOG.info("defragmented the store from %d to %d MiB", before >> 20, after >> 20)
         except EtcdError as error:
             detach(error)
             _LOG.warning("automatic defragmentation failed: %s", error)
-            self._retry_at = runtime.core.clock() + DEFRAG_RETRY_S
+            self._retry_at[urgency] = runtime.core.clock() + DEFRAG_RETRY_S
         finally:
             self._intends = False
         if not runtime.swaps.is_active:
             runtime.space.growth.defragmented(overshoot_bytes)
 
-    async def _take_turn(self) -> bool:
-        """Returns whether the cluster can spare this member, which then no longer leads."""
+    async def _take_turn(self, urgency: _Urgency) -> bool:
+        """Returns whether the member may begin. If possible, it then no longer leads."""
         runtime, core = self._runtime, self._runtime.core
+        if urgency is _Urgency.IMMEDIATE:
+            return True
+        if urgency is _Urgency.NEAR_LIMIT:
+            responses = await self._ask(runtime.disk_monitor.leader_candidates)
+            if False in responses.values():
+                return False
+            await runtime.hand_over(each for each in responses if responses[each])
+            return True
         others = sorted(core.machine.members.keys() - {runtime.member_id})
-        if runtime.connected_members != others or not all(
-            await asyncio.gather(*map(self._is_spared_by, others))
-        ):
+        if runtime.connected_members != others or not all((await self._ask(others)).values()):
             return False
         if core.is_leader and len(core.raft.conf.voters) > 1:
             await runtime.hand_over(runtime.disk_monitor.leader_candidates)
             return not core.is_leader
         return True
 
-    async def _is_spared_by(self, member_id: int) -> bool:
+    async def _ask(self, members: list[int]) -> dict[int, bool | None]:
+        """Returns whether each member can spare this one, or None if it does not respond."""
+        responses = await asyncio.gather(*map(self._is_spared_by, members))
+        return dict(zip(members, responses, strict=True))
+
+    async def _is_spared_by(self, member_id: int) -> bool | None:
         try:
             peer_rpc = self._runtime.peer_rpc
             return await peer_rpc.call(member_id, _METHOD, None, PEER_CALL_TIMEOUT_S) is True
         except EtcdError as error:
             detach(error)
-            _LOG.debug("member %x prevents automatic defragmentation: %s", member_id, error)
-            return False
+            _LOG.debug("cannot ask member %x about a defragmentation: %s", member_id, error)
+            return None

@@ -173,6 +173,7 @@ class Maintenance:
         self._spawn(space.watch_sparse_pages, "sparse pages")
         self._spawn(space.trim_journal, "service history")
         self._spawn(self._index_deleted_keys, "index of deleted keys")
+        self._spawn(self._defrag.hand_over_while_waiting, "leadership transfer")
         if config.auto_defrag:
             self._spawn(self._defrag.run, "defragmentation")
         if self._hash_check_s > 0:

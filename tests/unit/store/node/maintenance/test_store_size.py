@@ -5,18 +5,20 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from kvstore.errors import EtcdError
+from kvstore.store.node.data.store_replacement import StoreSwaps
 from kvstore.store.node.node import Node
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.maintenance.test_space import BY_SIZE, MANUAL, QUOTA, commit, write
-from tests.unit.store.node.nodes import put, running, stall
+from tests.unit.store.node.nodes import grant, keep_alive, put, running, stall
 
 
 def file_bytes(node: Node) -> int:
@@ -108,3 +110,49 @@ async def test_a_snapshot_that_makes_the_file_grow_is_completed(
         assert (await snapshot).path.exists()
         await write(node, b"k")
         await until_async(lambda: file_bytes(node) < QUOTA, timeout_s=60)
+
+
+@pytest.fixture
+def copies(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, bool]]:
+    """Slows defragmentations down. Lists how many overlap, and whether each member leads."""
+    active, seen, copy = [], [], StoreSwaps._copy_and_pause
+
+    async def slow_copy(swaps: Any, repack: bool) -> None:
+        active.append(swaps)
+        await asyncio.sleep(7)
+        seen.append((len(active), swaps._runtime.core.is_leader))
+        await copy(swaps, repack)
+        active.remove(swaps)
+
+    monkeypatch.setattr(StoreSwaps, "_copy_and_pause", slow_copy)
+    return seen
+
+
+@on_loop
+async def test_members_near_the_limit_take_turns_while_one_is_down(
+    tmp_path: Path, copies: list[tuple[int, bool]]
+) -> None:
+    async with running(tmp_path, "a", "b", "c", **BY_SIZE) as nodes:
+        await nodes.by_name["c"].stop()
+        leader, members = await nodes.leader(), [nodes.by_name[name] for name in "ab"]
+        with ExitStack() as readers:
+            for node in members:
+                readers.enter_context(closing(runtime_of(node).opened.files.store.read()))
+            await rewrite_until(leader, lambda: leader.machine.file_bytes > QUOTA * 1.55)
+        await until_async(lambda: max(map(file_bytes, members)) < QUOTA, timeout_s=90)
+        assert copies == [(1, False)] * 2
+
+
+@on_loop
+async def test_a_leader_at_the_limit_lets_another_member_renew_leases(
+    tmp_path: Path, copies: list[tuple[int, bool]]
+) -> None:
+    async with running(tmp_path, "a", "b", "c", **BY_SIZE) as nodes:
+        leader = await nodes.leader()
+        follower = next(node for node in nodes.by_name.values() if node is not leader)
+        lease_id = await grant(follower, 60)
+        with closing(runtime_of(leader).opened.files.store.read()):
+            await rewrite_until(follower, lambda: runtime_of(leader).core.applier.is_held)
+        await put(follower, b"unapplied")
+        assert await keep_alive(follower, lease_id) == 60 and not copies
+        await until_async(lambda: file_bytes(leader) < QUOTA, timeout_s=60)
