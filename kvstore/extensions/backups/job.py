@@ -131,7 +131,8 @@ class BackupJobs:
         def pack(data: memoryview, remaining: int) -> list[tuple[memoryview, int]]:
             return [(data, remaining)]
 
-        chunks = self._node.maintenance.backups.messages(_CHUNK_BYTES, pack, reject)
+        backups = self._node.maintenance.backups
+        chunks = backups.messages(_CHUNK_BYTES, pack, reject, to_data_disk=True)
         is_first = True
         async with contextlib.aclosing(cast("AsyncGenerator[tuple[memoryview, int]]", chunks)) as c:
             async for data, remaining in c:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AsyncExitStack
 from functools import partial
 from typing import Final, Protocol
 
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import STOPPED, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.pb import rpc_pb2
+from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.data.interfaces import RaftMember, StorageContext
 from kvstore.store.node.data.store_streams import StoreStreams
@@ -159,6 +161,7 @@ class _StoreReplacer(Protocol):
 class _Runtime(StorageContext, BackupSource, Protocol):
     """The part of `MemberRuntime` that backups use."""
 
+    space: DiskSpace
     streams: StoreStreams
 
     @property
@@ -175,11 +178,12 @@ class Backups:
         """The source of the time marks that backups include, if this member records them."""
 
     async def messages[T](
-        self, chunk: int, pack: Pack[T], warn: Warn | None = None
+        self, chunk: int, pack: Pack[T], warn: Warn | None = None, *, to_data_disk: bool = False
     ) -> AsyncIterator[T]:
         """Streams a backup of all acknowledged writes, or calls `warn` first if it may be stale.
 
-        `pack` receives multiples of `chunk` bytes, except at the end.
+        `pack` receives multiples of `chunk` bytes, except at the end. With `to_data_disk`, the
+        caller writes the backup to this member's disk, and its unwritten part is reserved.
         """
         if self._in_progress >= MAX_BACKUPS:
             raise TOO_MANY_REQUESTS
@@ -200,7 +204,14 @@ class Backups:
             start = partial(
                 self._runtime.opened.files.stream_backup, b"" if marks is None else marks.packed()
             )
-            async with self._runtime.streams.open(start) as (stream, worker):
+            async with (
+                self._runtime.streams.open(start) as (stream, worker),
+                AsyncExitStack() as stack,
+            ):
+                reservation = None
+                if to_data_disk:
+                    reserve = partial(self._runtime.space.reserve, essential=False)
+                    reservation = stack.enter_context(await reserve("a backup", stream.size_bytes))
                 pacer = StreamPacer(self._runtime.core)
                 read = partial(next, _pack_stream(stream, chunk, pack), None)
                 # Read the next block while the current one is being sent.
@@ -211,6 +222,8 @@ class Backups:
                         size_bytes, messages = packed
                         for message in messages:
                             yield message
+                        if reservation is not None:
+                            reservation.size_bytes -= size_bytes
                         await pacer.pace(size_bytes)
                 finally:
                     await cancel_and_wait(ahead)

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.errors import EtcdError
+from kvstore.extensions.backups.job import BackupJobs, BackupSettings
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.node import Node
@@ -19,7 +21,7 @@ from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import NoSpaceError
 from kvstore.store.storage.layout import Layout, StoreMark, StoreTrust
 from raft.config import Config
-from tests.support.event_loops import on_loop
+from tests.support.event_loops import in_real_time, on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.node.data.test_repair import delete_log, restart
@@ -191,6 +193,21 @@ async def test_reservations_do_not_share_space(tmp_path: Path, disk: SmallDisk) 
             await asyncio.sleep(2)
             assert not waiting.done()
         (await waiting).release()
+
+
+@in_real_time("the backup job is a subprocess")
+async def test_a_scheduled_backup_leaves_reserved_space_alone(
+    tmp_path: Path, disk: SmallDisk
+) -> None:
+    async with running(tmp_path, "a", **SMALL) as nodes:
+        space = runtime_of(node := nodes.by_name["a"]).space
+        await fill_store(node)
+        await keep_one_snapshot(node)
+        disk.leave(node.config.data_dir, 8 * MIB)
+        jobs = BackupJobs(node, BackupSettings(str(tmp_path / "backups"), 60, 0, 0, 60))
+        with await space.reserve("a test", 5 * MIB), pytest.raises(EtcdError, match="a backup"):
+            await jobs.save()
+        assert (await jobs.save())[1] == node.revision and not space.account.reservations
 
 
 @pytest.mark.parametrize("operation", ["snapshot", "defragmentation"])
