@@ -102,6 +102,9 @@ class Disk(Protocol):
     def size(self, path: Path) -> int:
         """Returns the length of a file, or 0 if it does not exist."""
 
+    def freeable_bytes(self, path: Path) -> int:
+        """Like `size`, but returns 0 for a file that another hard link would keep."""
+
     def device(self, path: Path) -> int:
         """Returns a number that is equal for paths that share their free space."""
 
@@ -395,6 +398,12 @@ class OsDisk:
     def size(self, path: Path) -> int:
         with _as_disk_error("looking up the file", path), suppress(FileNotFoundError):
             return path.stat().st_size
+        return 0
+
+    def freeable_bytes(self, path: Path) -> int:
+        with _as_disk_error("looking up the file", path), suppress(FileNotFoundError):
+            status = path.stat()
+            return status.st_size if status.st_nlink == 1 else 0
         return 0
 
     def device(self, path: Path) -> int:

@@ -165,6 +165,9 @@ class DiskSession:
         inode = self.disk.names.find(path)
         return 0 if inode is None else inode.footprint_bytes()
 
+    def freeable_bytes(self, path: Path) -> int:
+        return self.size(path)
+
     def device(self, path: Path) -> int:
         return 0
 
@@ -279,6 +282,9 @@ class DurableView:
 
     def size(self, path: Path) -> int:
         raise AssertionError("a view")
+
+    def freeable_bytes(self, path: Path) -> int:
+        return self.size(path)
 
     def device(self, path: Path) -> int:
         return 0

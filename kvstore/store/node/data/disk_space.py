@@ -261,6 +261,7 @@ class DiskSpace:
                 await self._remove_surplus(lambda: lacking_bytes() > 0)
             account = self.account
             log_bytes = self._log_bytes_through(self._runtime.core.raft.applied_index)
+            log_bytes = min(log_bytes, account.usage.old_segment_bytes)  # Some may be linked.
             gain_bytes = account.usage.snapshot_bytes + account.on_data_disk(log_bytes)
             if essential and not account.reservations and 0 < lacking_bytes() <= gain_bytes:
                 await self._freeze_store()

@@ -43,23 +43,24 @@ class DiskUsage:
 
 
 def measure_usage(disk: Disk, layout: Layout) -> DiskUsage:
-    """Blocks on I/O. Raises DiskError."""
+    """Files with other hard links count as another program's. Blocks on I/O. Raises DiskError."""
+    size = disk.freeable_bytes
 
     def total(directory: Path, matches: Callable[[str], bool]) -> int:
-        return sum(disk.size(directory / name) for name in disk.list(directory) if matches(name))
+        return sum(size(directory / name) for name in disk.list(directory) if matches(name))
 
     def is_damaged(name: str) -> bool:
         return name.endswith(DAMAGED_SUFFIX)
 
     # These grow, so they come first: what they gain meanwhile is then counted twice, not missed.
     unfinished_bytes = total(layout.snap, lambda name: name.endswith(".tmp"))
-    unfinished_bytes += sum(map(disk.size, (layout.next_store, layout.received_store)))
+    unfinished_bytes += sum(map(size, (layout.next_store, layout.received_store)))
     # Until a snapshot recreates a deleted directory, its parent stands in for it.
     snapshot_dir = layout.snap if disk.exists(layout.snap) else layout.member
     data_free_bytes, data_dir = min(
         (disk.free_bytes(each), each) for each in (layout.db, snapshot_dir)
     )
-    snapshot_sizes = [disk.size(path) for path in snapshot.snapshots(disk, layout.snap)]
+    snapshot_sizes = [size(path) for path in snapshot.snapshots(disk, layout.snap)]
     return DiskUsage(
         data_dir=data_dir,
         data_free_bytes=data_free_bytes,
@@ -69,7 +70,7 @@ def measure_usage(disk: Disk, layout: Layout) -> DiskUsage:
         snapshot_bytes=sum(snapshot_sizes),
         spare_snapshot_bytes=sum(snapshot_sizes[1:]),
         unfinished_bytes=unfinished_bytes,
-        damaged_data_bytes=total(layout.snap, is_damaged) + disk.size(layout.discarded_store),
+        damaged_data_bytes=total(layout.snap, is_damaged) + size(layout.discarded_store),
         damaged_log_bytes=total(layout.wal, is_damaged),
-        old_segment_bytes=sum(map(disk.size, segment_files(disk, layout.wal)[:-1])),
+        old_segment_bytes=sum(map(size, segment_files(disk, layout.wal)[:-1])),
     )

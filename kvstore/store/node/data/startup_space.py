@@ -65,7 +65,7 @@ def _remove_if_enough(
     disk = files.disk
     paths = [path for path in paths if disk.device(path.parent) == disk.device(directory)]
     needed_bytes += needed_bytes // 256  # for checksums and the file system's own records
-    if disk.free_bytes(directory) + sum(map(disk.size, paths)) < needed_bytes:
+    if disk.free_bytes(directory) + sum(map(disk.freeable_bytes, paths)) < needed_bytes:
         return
     for path in paths:
         if disk.free_bytes(directory) >= needed_bytes:

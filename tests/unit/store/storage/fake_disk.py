@@ -133,6 +133,9 @@ class FakeDisk:
     def size(self, path: Path) -> int:
         return len(self.content(path)) if path in self._names else 0
 
+    def freeable_bytes(self, path: Path) -> int:
+        return self.size(path)
+
     def device(self, path: Path) -> int:
         return 0
 

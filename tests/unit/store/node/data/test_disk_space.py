@@ -78,11 +78,12 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> SmallDisk:
 
 
 def used_bytes(directory: Path) -> int:
-    total = 0
+    sizes = {}
     for path in directory.rglob("*"):
         with suppress(FileNotFoundError):
-            total += path.stat().st_size
-    return total
+            status = path.stat()
+            sizes[status.st_ino] = status.st_size
+    return sum(sizes.values())
 
 
 async def grow_log(node: Node, size_bytes: int) -> None:
@@ -193,6 +194,25 @@ async def test_reservations_do_not_share_space(tmp_path: Path, disk: SmallDisk) 
             await asyncio.sleep(2)
             assert not waiting.done()
         (await waiting).release()
+
+
+@on_loop
+async def test_a_snapshot_with_another_link_is_not_given_up_for_its_space(
+    tmp_path: Path, disk: SmallDisk
+) -> None:
+    async with running(tmp_path, "a", **SMALL) as nodes:
+        files = runtime_of(node := nodes.by_name["a"]).opened.files
+        await fill_store(node)
+        await keep_one_snapshot(node)
+        (snapshot,) = files.snapshots()
+        (node.config.data_dir / "backup").hardlink_to(snapshot.path)
+        disk.leave(node.config.data_dir, 2 * MIN_FREE)
+        with pytest.raises(EtcdError, match="not enough disk space"):
+            await node.maintenance.defragment()
+        assert files.snapshots() == [snapshot] and not files.is_frozen
+        await node.write_async(
+            CommandKind.DELETE_RANGE, DeleteRangeRequest(key=b"0").SerializeToString()
+        )
 
 
 @in_real_time("the backup job is a subprocess")
