@@ -5,7 +5,8 @@ the log. No operation needs a third copy, so the argument holds for any quota:
 
 - **The store.** Its data fills at most the quota and the health reserve. The rest of the file is
   free or partly filled pages. At 1.75 times the quota, the member stops applying entries until it
-  has defragmented the file, which the last batch therefore leaves below twice the quota.
+  has defragmented the file, which the last batch therefore leaves below twice the quota. The
+  exception is a single entry that changes much of the store, such as a delete of all keys.
 - **A snapshot** is the second copy. It has the store's pages in use, so it is no larger.
 - **A new snapshot, one from the leader, or a defragmented store** is no larger either, and takes
   the place of the second copy if a third does not fit. The member then syncs its store and stops
