@@ -40,6 +40,11 @@ class StoreGrowth:
     def _file_bytes(self) -> int:
         return self._runtime.core.machine.file_bytes
 
+    @property
+    def awaits_copy(self) -> bool:
+        """Whether applies wait for a defragmented store or a snapshot."""
+        return self.limit_reached.is_set() or self._runtime.opened.files.is_frozen
+
     def allow(self, growth_bytes: int) -> None:
         """Lets the file grow by this much from its current size."""
         if not self._runtime.core.jobs.paused:  # Otherwise the store may be closed.
@@ -50,6 +55,13 @@ class StoreGrowth:
         """Asks for a defragmentation if the file has reached its limit."""
         if not self._runtime.core.jobs.paused and self._file_bytes > self._limit_bytes:
             self.limit_reached.set()
+
+    def reader_ended(self) -> None:
+        """Lets a file at its limit reuse the pages that a reader has kept, but not grow further."""
+        if self.limit_reached.is_set() and self._limit_bytes == self._quota_limit_bytes:
+            self._limit_bytes = self._runtime.opened.files.store_sizes().total_bytes
+            self.limit_reached.clear()
+            self._update()
 
     def defragmented(self, overshoot_bytes: int) -> None:
         """Lets the file grow again after an attempt to defragment it, however little that gained.
