@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.durable import durable_logs
-from tests.sim.tracking.internals import log_of, purged_index, snapshot_indexes, state_of
+from tests.sim.tracking.internals import is_frozen, log_of, purged_index, snapshot_indexes, state_of
 
 if TYPE_CHECKING:
     from tests.sim.process import Process
@@ -68,7 +68,7 @@ class IndexesInOrder(Invariant):
             self._newest[p.name] = max((self._newest.get(p.name, 0), *snapshot_indexes(p)))
             # A snapshot that was received but not installed may be ahead of the state.
             covering = [index for index in snapshot_indexes(p) if purged <= index <= applied]
-            if not covering and purged and not self._may_have_lost_snapshots(p):
+            if purged and not (covering or is_frozen(p) or self._may_have_lost_snapshots(p)):
                 raise self.violated(
                     f"{p.name} purged its log to {purged} and has applied {applied}, but has no "
                     f"snapshot in between: {snapshot_indexes(p)}"

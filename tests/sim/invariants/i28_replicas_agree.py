@@ -13,6 +13,7 @@ from kvstore.pb.rpc_pb2 import CORRUPT
 from raft.types import Entry
 from tests.sim.checks.observer import Invariant
 from tests.sim.tracking.canonical_history import canonical_history_of
+from tests.sim.tracking.internals import is_committing
 from tests.sim.tracking.store_reads import running, state_hash
 
 if TYPE_CHECKING:
@@ -72,7 +73,7 @@ class ReplicasAgree(Invariant):
             self._compare(p)
 
     def _compare(self, p: Process) -> None:
-        if (p.member_id, CORRUPT) in p.machine.alarms:
+        if (p.member_id, CORRUPT) in p.machine.alarms or is_committing(p):
             return
         index, actual = p.machine.applied_index, state_hash(p)
         expected, first = self._hashes.setdefault(index, (actual, p.name))

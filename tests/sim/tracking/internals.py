@@ -252,6 +252,16 @@ def is_readable(p: Process) -> bool:
     return True
 
 
+def is_committing(p: Process) -> bool:
+    """Returns whether a background commit may have put the store ahead of the applied index."""
+    return bool(p.core.applier._committing)
+
+
+def is_frozen(p: Process) -> bool:
+    """Returns whether the store is synced and stands in for a snapshot."""
+    return bool(p.runtime.opened.files.is_frozen)
+
+
 def streams_of(p: Process) -> Iterator[tuple[int, int, int]]:
     """Yields (queued messages, queued bytes, watchers) for each watch stream."""
     for stream in p.hub._streams:
