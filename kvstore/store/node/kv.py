@@ -395,12 +395,13 @@ def _read_range(
 async def range_chunks(
     kv: StateReader, request: rpc_pb2.RangeRequest, max_bytes: int, caller: Caller | None = None
 ) -> AsyncIterator[tuple[int, bytes, bool]]:
-    """Reads a range in chunks of (revision, RangeResponse without header, is last), in key
-    order, at the revision of the first chunk.
+    """Reads a range in chunks of (revision, RangeResponse without header, is last), at the
+    revision of the first chunk.
 
     The concatenated chunks equal the response of `range`. Only the last one has `count` and
     `more`. No view stays pinned between chunks, so a slow reader holds only one chunk, but it
-    fails with COMPACTED if its revision is compacted meanwhile.
+    fails with COMPACTED if its revision is compacted meanwhile. In any other order than
+    that of the keys, the whole result is read before the first chunk.
     """
     if request.count_only:
         revision, result = await _page(kv, request, caller, linearizable=not request.serializable)
@@ -409,7 +410,9 @@ async def range_chunks(
     part = rpc_pb2.RangeRequest()
     part.CopyFrom(request)
     limit, size = request.limit, FIRST_STREAM_CHUNK_KEYS
-    part.limit = min(size, limit) if limit > 0 else size
+    is_paged = request.sort_target == rpc_pb2.RangeRequest.KEY
+    if is_paged:
+        part.limit = min(size, limit) if limit > 0 else size
     revision, result = await _page(kv, part, caller, linearizable=not request.serializable)
     part.revision = request.revision if request.revision > 0 else revision
     total, returned = result.count, result.returned
@@ -419,7 +422,7 @@ async def range_chunks(
         while sum(map(len, result.chunks)) > SLICE_BYTES:
             yield revision, result.chunks.pop(0), False
             await asyncio.sleep(0)
-        if not result.more or 0 < limit <= returned:
+        if not (is_paged and result.more) or 0 < limit <= returned:
             break
         yield revision, _without_totals(result), False
         part.key = result.last_key + b"\x00"

@@ -678,6 +678,21 @@ async def test_large_range_is_streamed_in_chunks(tmp_path: Path) -> None:
         assert (len(part.kvs), part.count, part.more) == (37, 5000, True)
 
 
+@pytest.mark.integration
+@on_loop
+async def test_sorted_range_is_streamed_in_chunks(tmp_path: Path) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        keys = [b"k%02d" % n for n in reversed(range(20))]
+        for key in keys:
+            await put(node, key, bytes(500_000))
+        request = rpc_pb2.RangeRequest(key=b"k", range_end=b"l", sort_target="MOD", limit=19)
+        pieces = [body async for _, body, _ in node.kv.range_chunks(request, 50_000)]
+        whole = rpc_pb2.RangeResponse.FromString(b"".join(pieces))
+        assert ([kv.key for kv in whole.kvs], whole.count, whole.more) == (keys[:19], 20, True)
+        assert max(map(len, pieces)) < 5_000_000
+
+
 @on_loop
 async def test_backup_stream_length_is_accepted_by_etcd_clients(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
