@@ -111,15 +111,27 @@ class Extent:
         return self.keys * KEY_WORK_BYTES + self.key_bytes + self.pair_bytes
 
 
+KnownExtents = dict[tuple[bytes, bytes, bool], Extent]
+"""The extents of ranges in a recent state, by key, range end and whether values were read."""
+
+
 class CostMeter:
     """Measures one request, and stops as soon as it exceeds a limit."""
 
-    def __init__(self, reader: RangeReader, limit: Cost, max_skipped: int | None = None) -> None:
+    def __init__(
+        self,
+        reader: RangeReader,
+        limit: Cost,
+        max_skipped: int | None = None,
+        known: KnownExtents | None = None,
+    ) -> None:
         """`max_skipped` also limits the deleted keys and old versions that the request passes.
-        Their number differs between members, so only a proposer may set it."""
+        Their number differs between members, so only a proposer may set it. The same holds for
+        `known`, which replaces scans and receives their results."""
         self._reader = reader
         self._limit = limit
         self._max_skipped = max_skipped
+        self._known = known
         self._extents: dict[tuple[bytes, bytes, int, bool], Extent] = {}
         self.free_deletes: list[DeleteRangeRequest] = []
         """The request's range deletes that return no values."""
@@ -248,11 +260,16 @@ class CostMeter:
             revision = reader.revision  # If it is invalid, the request fails anyway.
         name = key, range_end, revision, with_values
         extent = self._extents.get(name)
+        known = self._known if range_end and revision == reader.revision else None
+        if extent is None and known is not None:
+            extent = known.get((key, range_end, with_values))
         if extent is None:
             extent = yield from self._scan(range_bounds(key, range_end), revision, with_values)
             self._extents[name] = extent
         self.work_bytes += extent.work_bytes + (_SCAN_WORK_BYTES if range_end else 0)
         self.skipped += extent.skipped
+        if known is not None and not self.is_exceeded:  # otherwise, the scan may be incomplete
+            known[key, range_end, with_values] = extent
         return extent
 
     def _scan(

@@ -23,7 +23,14 @@ from kvstore.store.node.member import MemberCore
 from kvstore.store.node.writes.quota_tracker import QuotaTracker
 from kvstore.store.statemachine import Job, Principal, StateView
 from kvstore.store.statemachine.command import CommandKind
-from kvstore.store.statemachine.cost import KEY_WORK_BYTES, MEASURED_KINDS, Cost, CostMeter, as_txn
+from kvstore.store.statemachine.cost import (
+    KEY_WORK_BYTES,
+    MEASURED_KINDS,
+    Cost,
+    CostMeter,
+    KnownExtents,
+    as_txn,
+)
 from kvstore.store.statemachine.estimates import CostClass, Estimate, classify
 from kvstore.store.statemachine.limits import SLICE_RECORDS, SMALL_RANGE_KEYS
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
@@ -33,6 +40,8 @@ _CLASSIFIED_BYTES: Final = 256 * 1024
 """A larger transaction may take long to parse, so that is left to a time slice."""
 _PEEKED_RANGES: Final = 4
 _BRIEF_WORK_BYTES: Final = 1024**2
+_KNOWN_S: Final = 0.25
+"""How long the scan of a range serves other writes that need no allowance."""
 _DELETION_FACTOR: Final = 4
 """Deleting a key takes this many times as long as finding it."""
 _MARGIN: Final = Cost(256 * KEY_WORK_BYTES, 32 * 1024, 4 * 1024)
@@ -64,6 +73,8 @@ class WriteSurveyor:
 
     def __init__(self, node: ReadingMember, core: MemberCore, quota: QuotaTracker) -> None:
         self._node, self._core, self._quota = node, core, quota
+        self._known: KnownExtents = {}
+        self._known_until = 0.0
         # A copy exists together with its original, so more than half of the quota can never fit.
         quota_bytes = node.config.quota_bytes or DEFAULT_QUOTA_BYTES
         self._max_copied_bytes = MAX_COPIED_BYTES
@@ -133,13 +144,14 @@ class WriteSurveyor:
         if view.auth.enabled:  # The cost would reveal something about the keys.
             yield from view.permit_txn(principal, request)
         is_open = classify(request).cost_class is CostClass.OPEN
+        known = None if is_open else self._known_extents()
 
         if is_brief:
-            meter = _work_meter(view, _BRIEF_WORK_BYTES)
+            meter = _work_meter(view, _BRIEF_WORK_BYTES, known)
         else:
             # A long history must not keep a client from taking a lock.
             limit = Cost(MAX_WRITE_WORK_BYTES, MAX_WRITE_MEMORY_BYTES, _UNLIMITED)
-            meter = view.cost_meter(limit, MAX_SKIPPED_RECORDS if is_open else None)
+            meter = view.cost_meter(limit, MAX_SKIPPED_RECORDS if is_open else None, known)
         yield from meter.measure(request)
         if is_brief and meter.is_exceeded:
             return None
@@ -157,6 +169,13 @@ class WriteSurveyor:
         return Measurement(
             allowance._replace(work_bytes=work_bytes), allowance if is_open else None
         )
+
+    def _known_extents(self) -> KnownExtents:
+        """All contenders for a lock read its queue. Scanning it for each would cost several times
+        as much as applying their writes."""
+        if (now := self._node.clock()) > self._known_until:
+            self._known, self._known_until = {}, now + _KNOWN_S
+        return self._known
 
     def _check_limits(self, meter: CostMeter) -> None:
         """Rejects a write that costs more than any may."""
@@ -185,9 +204,11 @@ class WriteSurveyor:
             raise NO_SPACE
 
 
-def _work_meter(view: StateView, max_work_bytes: int) -> CostMeter:
+def _work_meter(
+    view: StateView, max_work_bytes: int, known: KnownExtents | None = None
+) -> CostMeter:
     limit = Cost(max_work_bytes, _UNLIMITED, _UNLIMITED)
-    return view.cost_meter(limit, max_work_bytes // KEY_WORK_BYTES)
+    return view.cost_meter(limit, max_work_bytes // KEY_WORK_BYTES, known)
 
 
 def _deletion_work_bytes(

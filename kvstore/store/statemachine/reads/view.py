@@ -30,7 +30,7 @@ from kvstore.store.statemachine.change_journal import (
     journal_search,
 )
 from kvstore.store.statemachine.compaction.dead_ranges import DeadRanges
-from kvstore.store.statemachine.cost import Cost, CostMeter
+from kvstore.store.statemachine.cost import Cost, CostMeter, KnownExtents
 from kvstore.store.statemachine.hashing import (
     ChunkHash,
     HashResult,
@@ -196,9 +196,11 @@ class StateView:
         floor, keys, records = floor_of(self.revision), SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
         return walk(self._txn, start, stop, floor=floor, want=keys, records=records).resume is None
 
-    def cost_meter(self, limit: Cost, max_skipped: int | None) -> CostMeter:
+    def cost_meter(
+        self, limit: Cost, max_skipped: int | None, known: KnownExtents | None = None
+    ) -> CostMeter:
         """Returns a meter for what a write would cost in this state."""
-        return CostMeter(self._reader, limit, max_skipped)
+        return CostMeter(self._reader, limit, max_skipped, known)
 
     def index_deleted_keys(self, dead: DeadRanges) -> bool:
         """See `StateMachine.index_deleted_keys`."""

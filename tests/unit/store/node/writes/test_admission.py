@@ -21,6 +21,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.store.node.limits import GROWTH_IN_FLIGHT_BYTES
 from kvstore.store.node.peer_rpc import FEATURES
+from kvstore.store.node.writes import surveyor
 from kvstore.store.statemachine import (
     MEMBER,
     AuthChange,
@@ -29,6 +30,7 @@ from kvstore.store.statemachine import (
     Principal,
     decode,
 )
+from kvstore.store.statemachine.cost import CostMeter
 from kvstore.store.statemachine.features import BASELINE, METERED_WRITES
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
@@ -193,6 +195,26 @@ async def test_deleting_many_keys_waits_for_its_turn_but_needs_no_allowance(tmp_
         await deleting
         assert (await get(node, count_only=True, **PREFIX)).count == 0
         assert METERED_WRITES not in node.machine.features
+
+
+@on_loop
+async def test_contenders_for_a_lock_share_the_scan_of_its_queue(tmp_path, monkeypatch):
+    scan, scanned = CostMeter._scan, []
+
+    def record(meter, bounds, *arguments):
+        scanned.append(bounds)
+        return scan(meter, bounds, *arguments)
+
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        await fill(node, 600)
+        monkeypatch.setattr(CostMeter, "_scan", record)
+        monkeypatch.setattr(surveyor, "_KNOWN_S", 3600)
+        oldest = {"request_range": {"limit": 1, "sort_target": "CREATE", **PREFIX}}
+        for number in range(10):
+            response = await txn(node, {"request_put": {"key": b"a/lock%d" % number}}, oldest)
+            assert response.responses[1].response_range.count == 601 + number
+        assert len(scanned) <= 1
 
 
 @on_loop
