@@ -73,8 +73,8 @@ deleted keys and other versions that its ranges pass (see `kvstore.store.statema
 
 WORK_IN_FLIGHT_BYTES = 128 * 1024**2
 GROWTH_IN_FLIGHT_BYTES = 8 * 1024**2
-"""The work and the growth of the measured writes that are proposed together. A write that needs
-more is proposed alone."""
+"""The work and the growth of the measured writes that are proposed together. Of the writes that
+need about half of this or more, only one is proposed at a time."""
 
 UNMEASURED_WORK_BYTES = 1024**3
 """What the pending writes that were not measured read if each value has the largest size."""

@@ -82,9 +82,9 @@ class _Reservations:
         self.memory = Reservation(MEMORY.responses)
 
     async def take(self, cost: Cost) -> None:
-        """Waits for the cost. Work or growth that exceeds its share takes the whole share."""
-        await reserve(self.work, min(cost.work_bytes, self.work.share.large_limit_bytes))
-        await reserve(self.growth, min(cost.growth_bytes, self.growth.share.large_limit_bytes))
+        """Waits for the cost."""
+        await reserve(self.work, min(cost.work_bytes, _largest_turn(self.work.share)))
+        await reserve(self.growth, min(cost.growth_bytes, _largest_turn(self.growth.share)))
         await reserve(self.memory, _RESULT_COPIES * cost.memory_bytes)
 
     def end_turn(self, rest_s: float) -> None:
@@ -96,6 +96,12 @@ class _Reservations:
             asyncio.get_running_loop().call_later(rest_s, self.work.release)
         else:
             self.work.release()
+
+
+def _largest_turn(share: Share) -> int:
+    """Returns the most that a write reserves, which excludes another one of that size. With the
+    whole share, it would wait for as long as any modest write is in flight."""
+    return share.large_limit_bytes // 2 + 1
 
 
 def _share(name: str, limit_bytes: int) -> Share:

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvstore.base.memory import MEMORY
+from kvstore.base.memory import MEMORY, Reservation
 from kvstore.errors import PERMISSION_DENIED, STOPPED, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.pb.rpc_pb2 import (
     AuthEnableRequest,
@@ -195,6 +195,17 @@ async def test_deleting_many_keys_waits_for_its_turn_but_needs_no_allowance(tmp_
         await deleting
         assert (await get(node, count_only=True, **PREFIX)).count == 0
         assert METERED_WRITES not in node.machine.features
+
+
+@on_loop
+async def test_modest_writes_in_flight_do_not_starve_a_large_one(tmp_path):
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        await asyncio.gather(*(put(node, b"a/%d" % n, bytes(MIB)) for n in range(10)))
+        growth = node.admission.growth
+        with Reservation(growth) as modest:
+            modest.resize(growth.modest_bytes)
+            assert (await txn(node, *copies(10))).succeeded
 
 
 @on_loop
