@@ -74,6 +74,17 @@ def test_a_read_of_one_key_overtakes_ranges(reads: Reads) -> None:
     assert reads.finished == ["range 0", "get", "range 1"]
 
 
+def test_a_small_range_does_not_wait_for_a_view(reads: Reads) -> None:
+    count = limits.MAX_PINNED_VIEWS + 2
+    for number in range(count):
+        reads.add(f"large {number}", Client(f"{number}"), slices=100)
+    reads.add("small", Client("other"))
+    finished = reads.run()
+    assert finished[0] == "small"
+    assert len(set(finished)) == len(finished) == count + 1
+    assert not reads.errors
+
+
 def test_single_key_reads_do_not_starve_ranges(reads: Reads) -> None:
     reads.add("range", slices=3)
     for _ in range(3):
