@@ -13,6 +13,9 @@ BUFFERED_RESPONSES_MAX: Final = 128
 BUFFERED_BYTES_MAX: Final = 32 * 1024**2
 """The corresponding limit in bytes, because 128 large responses could take hundreds of MiB."""
 
+SHORT_DIVISOR: Final = 4096
+"""A short queue has up to the account's share for events over this: by default, 64 KiB."""
+
 RESUME_AT_RESPONSES: Final = BUFFERED_RESPONSES_MAX // 2
 """A full stream resumes its watchers once its queue has drained to this length."""
 

@@ -193,13 +193,18 @@ class WatchStream:
     def full(self) -> bool:
         """Whether the queue cannot accept events. A watcher with a new event then falls behind.
 
-        Once half of the account's share is used, only an empty queue accepts events, so each stream
-        still progresses at its client's rate.
+        Once half of the account's share is used, only a short queue accepts events, so a client
+        that keeps up stays live. Once all of it is used, only an empty one does.
         """
+        events = self._events
         return (
             len(self._queue) >= limits.BUFFERED_RESPONSES_MAX
             or self._bytes >= limits.BUFFERED_BYTES_MAX
-            or (self._bytes > 0 and 2 * self._events.used_bytes >= self._events.limit_bytes)
+            or (
+                self._bytes > 0
+                and 2 * events.used_bytes >= events.limit_bytes
+                and (events.is_full or self._bytes > events.limit_bytes // limits.SHORT_DIVISOR)
+            )
         )
 
     def push(self, response: EncodedResponse) -> None:

@@ -66,3 +66,37 @@ def test_replay_waits_while_queued_events_fill_their_share(monkeypatch: pytest.M
         pump_dry(hub)
         (response,) = take(stream)
         assert [each.kv.key for each in response.events] == KEYS
+
+
+def test_stalled_streams_do_not_make_a_prompt_watcher_fall_behind() -> None:
+    history = ModelHistory()
+    hub = hub_on(history)
+    hub.memory.events.add(hub.memory.events.limit_bytes // 2)
+    stream = hub.open(lambda: None)
+    stream.request(create(b"k", b"l"))
+    take(stream)
+    for key in KEYS:
+        hub.publish(history.commit((key, b"v")))
+    assert hub.slow_watchers == 0
+    assert [each.events[0].kv.key for each in take(stream)] == KEYS
+
+
+def test_large_replays_are_copied_only_while_they_can_be_sent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    history = ModelHistory()
+    hub = hub_on(history)
+    limit_share(monkeypatch, hub.memory.responses, 50_000)
+    monkeypatch.setattr(hub.memory.events, "modest_bytes", 1000)
+    hub.publish(history.commit(*[(key, bytes(1000)) for key in KEYS]))
+    streams = [hub.open(lambda: None) for _ in range(5)]
+    for number, stream in enumerate(streams, 1):
+        stream.request(create(b"k", b"l", start_revision=1, watch_id=number))
+        take(stream)
+    while not hub.pending:
+        hub.pump()
+    assert hub.pending == 1
+    pump_dry(hub)
+    for stream in streams:
+        (response,) = take(stream)
+        assert [each.kv.key for each in response.events] == KEYS
