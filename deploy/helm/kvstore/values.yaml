@@ -92,6 +92,7 @@ extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
 
+# Half of the memory limit becomes --max-client-memory-bytes, unless extraArgs or extraEnv set that flag.
 resources:
   requests: {cpu: 500m, memory: 512Mi}
   limits: {memory: 2Gi}

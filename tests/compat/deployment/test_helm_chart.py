@@ -299,6 +299,28 @@ def test_compaction_by_size_is_left_to_the_server_unless_it_is_set(
 
 
 @pytest.mark.parametrize(
+    ("limit", "flags", "expected"),
+    [
+        ("2Gi", [], ["1073741824"]),
+        ("1.5G", [], ["750000000"]),
+        (4_000_000_000, [], ["2000000000"]),
+        ("64Mi", [], ["50331648"]),
+        ("512Mi", ["--max-request-bytes=10000000"], ["320000000"]),
+        ("2Gi", ["--max-client-memory-bytes=100000000"], []),
+        (None, [], []),
+    ],
+)
+def test_clients_get_half_of_the_memory_limit(
+    limit: object, flags: list[str], expected: list[str]
+) -> None:
+    values = {"resources": {"limits": {"memory": limit}}, "extraArgs": flags}
+    members = named(render(values))["StatefulSet", "kvstore"]
+    variables = members["spec"]["template"]["spec"]["containers"][0]["env"]
+    name = "KVSTORE_MAX_CLIENT_MEMORY_BYTES"
+    assert [each["value"] for each in variables if each["name"] == name] == expected
+
+
+@pytest.mark.parametrize(
     ("values", "expected"),
     [
         ({}, "1h"),

@@ -255,6 +255,21 @@ plus 1 GiB. The quota is at least 32 MiB.
 {{- end }}
 
 {{/*
+The value for --max-client-memory-bytes: half of the memory limit, which leaves the rest to the member and its caches,
+but at least what the server requires. It is empty without a limit, or if the user sets it.
+*/}}
+{{- define "kvstore.clientMemoryBytes" -}}
+{{- $limit := dig "limits" "memory" "" .Values.resources | toString }}
+{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $unit := regexFind "[A-Za-z]+$" $limit }}
+{{- $bytes := mulf (trimSuffix $unit $limit) (get $units $unit) | int64 }}
+{{- $requestBytes := include "kvstore.extraSetting" (list . "max-request-bytes") }}
+{{- if and $bytes (ne $requestBytes "unknown") (not (include "kvstore.extraSetting" (list . "max-client-memory-bytes"))) }}
+{{- max (div $bytes 2) (mul 32 $requestBytes) 50331648 }}
+{{- end }}
+{{- end }}
+
+{{/*
 The value for --auto-compaction-retention. The default covers two backup intervals, so that each backup's history reaches
 back to the previous backup even if it is late.
 */}}

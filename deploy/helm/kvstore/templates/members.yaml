@@ -81,6 +81,9 @@ spec:
         - name: KVSTORE_ROOT_PASSWORD_FILE
           valueFrom: {secretKeyRef: {name: {{ include "kvstore.passwordsSecret" . }}, key: password-file}}
         {{- end }}
+        {{- with include "kvstore.clientMemoryBytes" . }}
+        - {name: KVSTORE_MAX_CLIENT_MEMORY_BYTES, value: {{ quote . }}}
+        {{- end }}
         {{- range .Values.extraEnv }}
         - {{ toJson . }}
         {{- end }}
