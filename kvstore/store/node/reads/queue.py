@@ -104,8 +104,8 @@ class _FairQueue:
         self._queues: OrderedDict[str, deque[Read]] = OrderedDict()
         self.length = 0
         """The total number of queued reads."""
-        self.untried: deque[Read] = deque()
-        """The reads that were their client's only one when they were queued."""
+        self._untried: OrderedDict[str, None] = OrderedDict()
+        """The clients with only one queued read, which `take_untried` has not returned yet."""
 
     def join(self, read: Read) -> None:
         name = read.queue_key
@@ -114,19 +114,18 @@ class _FairQueue:
             queue = self._queues[name] = deque()
         queue.append(read)
         self.length += 1
-        if len(queue) == 1 and read.caller is not None and len(self.untried) < MAX_WAITING_READS:
-            self.untried.append(read)
+        if len(queue) == 1 and read.caller is not None:
+            self._untried[name] = None
+        else:
+            self._untried.pop(name, None)
 
     def take_untried(self) -> Read | None:
         """Dequeues a client's only read, if it has not been tried without a view of its own."""
-        while self.untried:
-            read = self.untried.popleft()
-            queue = self._queues.get(read.queue_key)
-            if queue is not None and len(queue) == 1 and queue[0] is read:
-                del self._queues[read.queue_key]
-                self.length -= 1
-                return read
-        return None
+        if not self._untried:
+            return None
+        name, _ = self._untried.popitem(last=False)
+        self.length -= 1
+        return self._queues.pop(name)[0]
 
     def put_back(self, read: Read) -> None:
         """Reverses `take_untried`."""
@@ -144,6 +143,7 @@ class _FairQueue:
                 self.length -= 1
                 if not queue:
                     del self._queues[name]
+                    self._untried.pop(name, None)
                 return read
         return None
 
@@ -156,7 +156,7 @@ class _FairQueue:
         """Removes all reads and returns them."""
         reads = [read for queue in self._queues.values() for read in queue]
         self._queues.clear()
-        self.untried.clear()
+        self._untried.clear()
         self.length = 0
         return reads
 
@@ -206,9 +206,7 @@ class ReadJobs:
             self._short or (self._long.length and len(self._running) < MAX_PINNED_VIEWS)
         ):
             self._begin(began)
-        if not self._long.length:
-            self._long.untried.clear()
-        elif not self.paused and len(self._running) >= MAX_PINNED_VIEWS:
+        if not self.paused and len(self._running) >= MAX_PINNED_VIEWS:
             self._try_one()
         if self._running:
             self._continue_one(began)

@@ -3,6 +3,7 @@ reads."""
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterator
 from typing import Any
 
@@ -83,6 +84,17 @@ def test_a_small_range_does_not_wait_for_a_view(reads: Reads) -> None:
     assert finished[0] == "small"
     assert len(set(finished)) == len(finished) == count + 1
     assert not reads.errors
+
+
+def test_a_finished_read_is_freed_while_others_are_queued(reads: Reads) -> None:
+    """A read refers to its result through its callback."""
+    clients = weakref.WeakSet[Client]()
+    for number in range(10):
+        clients.add(client := Client(f"{number}"))
+        reads.add("range", client)
+    for _ in range(5):
+        reads.jobs.step()
+    assert (len(reads.finished), len(clients)) == (5, 5)
 
 
 def test_single_key_reads_do_not_starve_ranges(reads: Reads) -> None:
