@@ -3,7 +3,7 @@
 A read reserves each part of its result before it keeps it. If the account has no room, or the
 result turns out to be very large, the read keeps nothing more and only measures the rest. It then
 ends, waits for the measured size without holding memory or a view of the store, and runs again. A
-result that can never fit is rejected at that point, without having been built.
+result that can never fit is rejected as soon as that is known, without having been built.
 """
 
 from __future__ import annotations
@@ -19,8 +19,6 @@ WAIT_S: Final = 30.0
 """A waiting read is rejected after this long without memory being granted to any read."""
 _UNMEASURED_DIVISOR: Final = 4
 """A result is measured before it may take more than this fraction of the share."""
-_MEASURED_FACTOR: Final = 2
-"""Measuring stops at this multiple of the largest result, so that a rejection is quick."""
 
 _BY_TASK: Final[dict[asyncio.Task[Any], Reservation]] = {}
 
@@ -40,13 +38,13 @@ class ResultMeter:
 
     def add(self, count: int) -> bool:
         """Counts bytes that the read needs, or no longer needs if negative. Returns whether it may
-        keep them. Raises EtcdError if the result is far too large."""
+        keep them. Raises EtcdError if the result is too large."""
         self._size_bytes += count * self._copies
         self._peak_bytes = size = max(self._peak_bytes, self._size_bytes)
         reservation = self.reservation
         share = reservation.share
-        if size > _MEASURED_FACTOR * share.large_limit_bytes:
-            raise self._too_large()
+        if size > share.large_limit_bytes:
+            raise too_large(share, size)
         if not self.is_measuring and size > reservation.size_bytes:
             is_allowed = size <= share.limit_bytes // _UNMEASURED_DIVISOR
             self.is_measuring = not (
@@ -61,8 +59,8 @@ class ResultMeter:
     async def wait(self) -> None:
         """Reserves what the read has measured, so that it can run again. Raises EtcdError."""
         largest = self.reservation.share.large_limit_bytes
-        if self._peak_bytes > largest:
-            raise self._too_large()
+        if self._peak_bytes > largest:  # the read has caught the error of `add`
+            raise too_large(self.reservation.share, self._peak_bytes)
         # The margin covers what is written to the store in the meantime.
         await reserve(self.reservation, min(self._peak_bytes + self._peak_bytes // 16, largest))
         self._size_bytes = self._peak_bytes = 0
@@ -76,9 +74,6 @@ class ResultMeter:
                 return result
             del result
             await self.wait()
-
-    def _too_large(self) -> EtcdError:
-        return too_large(self.reservation.share, self._peak_bytes)
 
 
 def task_reservation(client: str = "") -> Reservation:

@@ -94,7 +94,7 @@ async def test_a_very_large_result_is_measured_before_it_is_built(share: Share) 
     assert kept == [192, 600]
 
 
-@pytest.mark.parametrize(("parts", "measured"), [(700, 700), (10**9, 1345)])
+@pytest.mark.parametrize(("parts", "measured"), [(700, 673), (10**9, 673)])
 @on_loop
 async def test_a_result_that_never_fits_is_rejected(
     share: Share, parts: int, measured: int

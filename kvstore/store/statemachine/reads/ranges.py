@@ -210,10 +210,14 @@ class RangeReader(NamedTuple):
                 run = self._from_store(
                     request, (position, stop), revision, want, cache if is_current else None, walks
                 )
-            chunk = b"".join(run.fields if step == 1 else run.fields[::-1])
-            if self.may_keep(len(chunk)):
+            if self.may_keep(0):
+                chunk = b"".join(run.fields if step == 1 else run.fields[::-1])
+                run_bytes = len(chunk)
+            else:  # The read only measures.
+                chunk, run_bytes = b"", sum(map(len, run.fields))
+            if self.may_keep(run_bytes):
                 chunks.append(chunk)
-            size += len(chunk)
+            size += run_bytes
             returned += len(run.fields)
             last = run.last or last
             spent += run.cost
