@@ -344,35 +344,39 @@ class CatchUp:
 
         A watcher that the round does not reach keeps its position in the queue.
         """
-        responses: dict[object, EncodedResponse | None] = {}
-        revision = previous.view().revision
         found.end_at(reached)
-        events, copy_bytes = found.events, 0
-        for steps, watcher in enumerate(list(watched_range.watchers), start=1):
+        # Watchers with the same options and position share one response.
+        groups: dict[object, list[Watcher]] = {}
+        for watcher in watched_range.watchers:
             if watcher.state is WatcherState.BEHIND and watcher.next_revision <= reached:
-                first = bisect_left(events, watcher.next_revision, key=_revision)
+                first = bisect_left(found.events, watcher.next_revision, key=_revision)
                 in_chunks = watcher.next_revision <= found.chunk_revision
-                # Watchers with the same options and position share one response.
-                form = (first, in_chunks, watcher.variant)
-                if form not in responses and not self._has_room(copy_bytes):
-                    continue  # It would need another copy of the events.
-                if form not in responses:
-                    selected = SharedEvent.filtered(events[first:], watcher.filter_mask)
-                    fields = yield from _encode(selected, previous if watcher.prev_kv else None)
-                    fields += found.chunks_for(watcher)
-                    responses[form] = (
-                        self._encoder.response(revision, watcher, fields) if fields else None
-                    )
-                    message = (response := responses[form]) and response.messages[0]
-                    copy_bytes = response.size_bytes if response else 0
-                    if (
-                        type(message) is LazyMessage
-                        and len(responses) <= limits.ASSEMBLED_RESPONSES_MAX
-                    ):
-                        yield from message.prepare()
-                self._queue(watcher, responses[form], reached)
-            if steps % limits.SLICE_STEPS == 0:
-                yield
+                groups.setdefault((first, in_chunks, watcher.variant), []).append(watcher)
+
+        copy_bytes = steps = 0
+        for number, watchers in enumerate(groups.values(), start=1):
+            if not self._has_room(copy_bytes):
+                return
+            response = yield from self._response(watchers[0], found, previous)
+            message = response and response.messages[0]
+            if type(message) is LazyMessage and number <= limits.ASSEMBLED_RESPONSES_MAX:
+                yield from message.prepare()
+            copy_bytes = response.size_bytes if response else 0
+            for watcher in watchers:
+                self._queue(watcher, response, reached)
+                if (steps := steps + 1) % limits.SLICE_STEPS == 0:
+                    yield
+            del response, message  # Once it has been sent, the account no longer covers it.
+
+    def _response(
+        self, watcher: Watcher, found: _RangeEvents, previous: PreviousValues
+    ) -> Generator[None, None, EncodedResponse | None]:
+        """Encodes the events that a watcher has missed. Returns None if there are none."""
+        first = bisect_left(found.events, watcher.next_revision, key=_revision)
+        selected = SharedEvent.filtered(found.events[first:], watcher.filter_mask)
+        fields = yield from _encode(selected, previous if watcher.prev_kv else None)
+        fields += found.chunks_for(watcher)
+        return self._encoder.response(previous.view().revision, watcher, fields) if fields else None
 
     def _has_room(self, copy_bytes: int) -> bool:
         """Returns whether another response can be queued, and then sent, within the account."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import pytest
 
 from kvstore.store.watch import limits
@@ -100,3 +102,24 @@ def test_large_replays_are_copied_only_while_they_can_be_sent(
     for stream in streams:
         (response,) = take(stream)
         assert [each.kv.key for each in response.events] == KEYS
+
+
+def test_a_round_does_not_keep_the_responses_that_were_sent() -> None:
+    history = ModelHistory()
+    hub = hub_on(history)
+    hub.publish(history.commit(*[(key, bytes(250_000)) for key in KEYS]))
+    streams = [hub.open(lambda: None) for _ in range(20)]
+    for number, stream in enumerate(streams, 1):
+        stream.request(create(b"k", b"l", start_revision=1, watch_id=number))
+        take(stream)
+    sent, is_busy = 0, True
+    tracemalloc.start()
+    try:
+        while is_busy:
+            is_busy = hub.pump()
+            sent += sum(len(stream.take(1, 1)) for stream in streams)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert sent == len(streams)
+    assert peak_bytes < 6 * len(KEYS) * 250_000
