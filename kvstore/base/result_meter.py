@@ -98,6 +98,12 @@ def has_task_reservation() -> bool:
     return task is not None and task in _BY_TASK and _BY_TASK[task].size_bytes > 0
 
 
+def release_for(task: asyncio.Task[Any]) -> None:
+    """Releases the reservation of a finished task, whose response the transport has charged."""
+    if (reservation := _BY_TASK.get(task)) is not None:
+        reservation.release()
+
+
 def _release_later(task: asyncio.Task[Any]) -> None:
     """Lets the task's other callbacks, one of which may send the response, run first."""
     task.get_loop().call_soon(_BY_TASK.pop(task).release)

@@ -13,6 +13,7 @@ from time import monotonic
 from typing import Any, Final
 
 from kvstore.base.memory import MEMORY, SMALL_BYTES, Reservation
+from kvstore.base.result_meter import release_for
 from kvstore.errors import STOPPED, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.frontends.grpc.call import (
     NO_MEMORY,
@@ -280,6 +281,7 @@ class UnaryCall(_SingleRequest):
         error = asyncio.CancelledError() if task.cancelled() else task.exception()
         if error is None:
             self.reply(task.result())
+            release_for(task)  # or responses that finish together would all count twice
         else:
             self.fail(handler_error(self.method, error))
 

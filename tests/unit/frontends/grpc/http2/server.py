@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
+from kvstore.base.result_meter import reserve_for_task
 from kvstore.errors import EMPTY_KEY
 from kvstore.frontends.grpc.call import Call, MethodTable, StreamWriter
 from tests.unit.frontends.grpc.http2.raw import PATH
@@ -66,6 +67,7 @@ class Methods:
         table.unary(PATH + "Large", lambda call: bytes(int(call.payload)))
         table.unary(PATH + "Keep", self.held_calls.append)
         table.unary(PATH + "Sleep", self._sleep)
+        table.unary(PATH + "Reserve", self._reserve)
         table.unary(PATH + "Fail", self._fail)
         table.stream(PATH + "Count", self._count)
         table.stream(PATH + "Ticks", self._tick)
@@ -75,6 +77,12 @@ class Methods:
     async def _sleep(self, call: Call) -> bytes:
         await asyncio.sleep(30)
         return b""
+
+    async def _reserve(self, call: Call) -> bytes:
+        """Reserves the requested number of bytes, and returns them at the next tick."""
+        await reserve_for_task(size := int(call.payload))
+        await self.ticks.get()
+        return bytes(size)
 
     def _fail(self, call: Call) -> bytes:
         raise EMPTY_KEY

@@ -686,6 +686,24 @@ def test_large_responses_over_the_queue_limit_are_dropped(
 
 
 @pytest.mark.patches
+def test_reserved_responses_that_finish_together_count_once(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limit_share(monkeypatch, MEMORY.responses, 1_000_000)
+    monkeypatch.setattr(limits, "SHARE_BYTES", 10_000)
+    with harness.connect(((Setting.INITIAL_WINDOW_SIZE, 0),)) as raw:
+        for stream_id in range(1, 21, 2):
+            raw.call(stream_id, b"100000", "Reserve")
+        harness.wait(lambda: MEMORY.responses.used_bytes == 1_000_000)
+        harness.server.thread.call(
+            lambda: [harness.methods.ticks.put_nowait(b"") for _ in range(10)]
+        )
+        for _ in range(10):
+            assert raw.next()[:2] == (frames.HEADERS, frames.END_HEADERS)
+    harness.wait(lambda: MEMORY.responses.used_bytes == 0)
+
+
+@pytest.mark.patches
 def test_a_stalled_response_is_charged_whole_and_reset_when_others_need_it(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
