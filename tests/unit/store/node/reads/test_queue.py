@@ -3,6 +3,7 @@ reads."""
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterator
 from typing import Any
 
@@ -72,6 +73,28 @@ def test_a_read_of_one_key_overtakes_ranges(reads: Reads) -> None:
     reads.add("get", Client("other"), slice_s=0, short=True)
     reads.jobs.step()
     assert reads.finished == ["range 0", "get", "range 1"]
+
+
+def test_a_small_range_does_not_wait_for_a_view(reads: Reads) -> None:
+    count = limits.MAX_PINNED_VIEWS + 2
+    for number in range(count):
+        reads.add(f"large {number}", Client(f"{number}"), slices=100)
+    reads.add("small", Client("other"))
+    finished = reads.run()
+    assert finished[0] == "small"
+    assert len(set(finished)) == len(finished) == count + 1
+    assert not reads.errors
+
+
+def test_a_finished_read_is_freed_while_others_are_queued(reads: Reads) -> None:
+    """A read refers to its result through its callback."""
+    clients = weakref.WeakSet[Client]()
+    for number in range(10):
+        clients.add(client := Client(f"{number}"))
+        reads.add("range", client)
+    for _ in range(5):
+        reads.jobs.step()
+    assert (len(reads.finished), len(clients)) == (5, 5)
 
 
 def test_single_key_reads_do_not_starve_ranges(reads: Reads) -> None:
