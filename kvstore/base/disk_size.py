@@ -5,8 +5,8 @@ the log. No operation needs a third copy, so the argument holds for any quota:
 
 - **The store.** Its data fills at most the quota and the health reserve. The rest of the file is
   free or partly filled pages. At 1.75 times the quota, the member stops applying entries until it
-  has defragmented the file, which the last batch therefore leaves below twice the quota. The
-  exception is a single entry that changes much of the store, such as a delete of all keys.
+  has defragmented the file, which the last batch therefore leaves below twice the quota. One
+  large delete can add more, up to what the two copies leave (`deletion_limit_bytes`).
 - **A snapshot** is the second copy. It has the store's pages in use, so it is no larger.
 - **A new snapshot, one from the leader, or a defragmented store** is no larger either, and takes
   the place of the second copy if a third does not fit. The member then syncs its store and stops
@@ -39,3 +39,12 @@ def required_disk_bytes(quota_bytes: int) -> int:
 def store_file_limit_bytes(quota_bytes: int) -> int:
     """Returns the size beyond which the store file is defragmented before it grows further."""
     return quota_bytes * 7 // 4
+
+
+def deletion_limit_bytes(quota_bytes: int) -> int:
+    """Returns how much one delete may add to a store file and a snapshot that are at their limit.
+
+    The rest of the fixed amount holds the log and the space that the member keeps free.
+    """
+    copies_bytes = 2 * store_file_limit_bytes(quota_bytes)
+    return QUOTA_FACTOR * quota_bytes - copies_bytes + LOG_DISK_BYTES // 4

@@ -10,8 +10,8 @@ it again just before applying it, and rejects it without any change if it exceed
 
 The meter thus decides the outcome of entries. **Its rules must never change**, and it counts only
 what is the same on all members: the live keys and their sizes. It charges both branches of a
-transaction, so it needs to evaluate no compare. Deleting a key is free, so that a delete of any
-size is possible.
+transaction, so it needs to evaluate no compare. Deleting a key is free, because it can be
+deleted only once.
 """
 
 from __future__ import annotations

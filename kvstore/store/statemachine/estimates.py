@@ -1,4 +1,4 @@
-"""What the cost of a write can be, as far as that follows from the request alone (see `cost`).
+"""Estimates of what a write costs, mostly from the request alone (see `cost`).
 
 Only a proposer uses these rules, so they may change.
 """
@@ -10,13 +10,21 @@ from typing import Final, NamedTuple
 
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, RangeRequest, TxnRequest
 from kvstore.store.statemachine.cost import overlapping_deletes
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.limits import SLICE_RECORDS
+from kvstore.store.statemachine.mvcc import walk
 from kvstore.store.statemachine.quota import put_cost
+from kvstore.store.statemachine.reads.ranges import RangeReader
+from kvstore.store.statemachine.tables import KEYS, floor_of, range_bounds
 
 DIRECT_VALUES: Final = 16
 _BOUNDED_VALUES: Final = 128
 _BOUNDED_RANGES: Final = 2
 _CLASSIFIED_OPERATIONS: Final = 1024
 """The limits of the cost classes. A lock may read one range in both branches."""
+_DELETION_COPIES: Final = 3
+_RECORD_BYTES: Final = 70
+"""The space of a record apart from its key, in a partly filled page."""
 
 
 class Estimate(NamedTuple):
@@ -108,3 +116,23 @@ def classify(request: TxnRequest) -> Classification:
         return Classification(CostClass.BOUNDED, None, ranges)
     estimate = Estimate(growth_bytes, compared_values + values)
     return Classification(CostClass.BOUNDED if ranges else CostClass.DIRECT, estimate, ranges)
+
+
+def deletion_growth_bytes(
+    reader: RangeReader, deletes: list[DeleteRangeRequest], max_bytes: int
+) -> Job[int]:
+    """Returns how much range deletes add to the store file, or any size on the same side of
+    `max_bytes`. Each key gets a tombstone in two tables, and its page of the index is copied."""
+    if _DELETION_COPIES * reader.txn.size_bytes(KEYS) <= max_bytes:
+        return 0
+    floor, size = floor_of(reader.revision), 0
+    for delete in deletes:
+        position: bytes | None
+        position, stop = range_bounds(delete.key, delete.range_end)
+        while position is not None and size <= max_bytes:
+            found, position = walk(
+                reader.txn, position, stop, floor=floor, want=None, records=SLICE_RECORDS
+            )
+            size += _DELETION_COPIES * sum([len(key) + _RECORD_BYTES for key, _ in found])
+            yield
+    return size

@@ -39,6 +39,8 @@ __all__ = (
     "entry_at",
     "fingerprint",
     "is_idle",
+    "is_committing",
+    "is_frozen",
     "is_readable",
     "is_up",
     "log_of",

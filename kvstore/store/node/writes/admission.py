@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import AsyncExitStack, ExitStack
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, ExitStack, contextmanager
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -253,7 +254,7 @@ class WriteAdmission:
             async with timeout:
                 self._waiting.add(timeout)
                 if cost is None:
-                    return await self._measure_and_reserve(write, reservations)
+                    return await self._measure_and_reserve(write, reservations, timeout)
                 await reservations.take(cost)
                 return Measurement(cost, None)
         except TimeoutError:
@@ -264,19 +265,38 @@ class WriteAdmission:
         finally:
             self._waiting.discard(timeout)
 
-    async def _measure_and_reserve(self, write: Write, reservations: _Reservations) -> Measurement:
-        """Measuring is work too, so only one write at a time gets more than a brief measurement."""
+    async def _measure_and_reserve(
+        self, write: Write, reservations: _Reservations, waiting: asyncio.Timeout
+    ) -> Measurement:
+        """Measuring is work too, so only one write at a time gets more than a brief measurement.
+
+        That does not count as waiting, or a delete of millions of keys would never get its turn.
+        """
         measure = partial(self._surveyor.measure, write.kind, write.payload, write.principal)
         async with AsyncExitStack() as turn:
             measurement = await measure(is_brief=True)
             if measurement is None:
                 await turn.enter_async_context(self._long_measurement)
-                measurement = await measure(is_brief=False)
+                with self._paused(waiting):
+                    measurement = await measure(is_brief=False)
                 assert measurement is not None, "only a brief measurement can be incomplete"
             if measurement.allowance is not None:
                 await self._negotiate()
             await reservations.take(measurement.cost)
         return measurement
+
+    @contextmanager
+    def _paused(self, timeout: asyncio.Timeout) -> Iterator[None]:
+        """Stops the clock of a write. `close` can still end it."""
+        loop, deadline = asyncio.get_running_loop(), timeout.when()
+        if deadline is None or self._is_closed or timeout.expired():
+            yield
+            return
+        left_s = deadline - loop.time()
+        timeout.reschedule(None)
+        yield
+        if not (self._is_closed or timeout.expired()):
+            timeout.reschedule(loop.time() + left_s)
 
     async def _negotiate(self) -> None:
         """Enables METERED commands. A member that is old or down delays no write for long."""

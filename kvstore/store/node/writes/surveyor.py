@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final, NamedTuple
 
+from kvstore.base.disk_size import deletion_limit_bytes
 from kvstore.errors import NO_SPACE, Code, EtcdError
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, LeaseRevokeRequest, PutRequest
 from kvstore.store.node.interfaces import ReadingMember
@@ -78,7 +79,9 @@ class WriteSurveyor:
         # A copy exists together with its original, so more than half of the quota can never fit.
         quota_bytes = node.config.quota_bytes or DEFAULT_QUOTA_BYTES
         self._max_copied_bytes = MAX_COPIED_BYTES
+        self._max_deletion_bytes = _UNLIMITED
         if quota_bytes > 0:
+            self._max_deletion_bytes = deletion_limit_bytes(quota_bytes)
             self._max_copied_bytes = min(MAX_COPIED_BYTES, quota_bytes // 2)
 
     def estimate(self, kind: int, payload: bytes) -> Estimate | None:
@@ -160,6 +163,8 @@ class WriteSurveyor:
         deletion_bytes = yield from _deletion_work_bytes(view, meter.free_deletes, is_brief)
         if deletion_bytes is None:
             return None
+        if not is_brief:
+            yield from self._check_deletes(view, meter.free_deletes)
         allowance = Cost(
             meter.work_bytes + meter.work_bytes // 8 + _MARGIN.work_bytes,
             meter.memory_bytes + meter.memory_bytes // 8 + _MARGIN.memory_bytes,
@@ -176,6 +181,15 @@ class WriteSurveyor:
         if (now := self._node.clock()) > self._known_until:
             self._known, self._known_until = {}, now + _KNOWN_S
         return self._known
+
+    def _check_deletes(self, view: StateView, deletes: list[DeleteRangeRequest]) -> Job[None]:
+        """Rejects deletes whose tombstones could fill the disk of every member."""
+        size = yield from view.deletion_growth_bytes(deletes, self._max_deletion_bytes)
+        if size > self._max_deletion_bytes:
+            raise _too_expensive(
+                f"deleting its keys takes at least {size} bytes until the next compaction, and the "
+                f"limit is {self._max_deletion_bytes}; delete them in several narrower ranges"
+            )
 
     def _check_limits(self, meter: CostMeter) -> None:
         """Rejects a write that costs more than any may."""

@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Final
 
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, TxnRequest
 from kvstore.store.statemachine.alarms import automatic_alarms
 from kvstore.store.statemachine.auth.checks import (
     check_lease_reading,
@@ -31,6 +31,7 @@ from kvstore.store.statemachine.change_journal import (
 )
 from kvstore.store.statemachine.compaction.dead_ranges import DeadRanges
 from kvstore.store.statemachine.cost import Cost, CostMeter, KnownExtents
+from kvstore.store.statemachine.estimates import deletion_growth_bytes
 from kvstore.store.statemachine.hashing import (
     ChunkHash,
     HashResult,
@@ -201,6 +202,10 @@ class StateView:
     ) -> CostMeter:
         """Returns a meter for what a write would cost in this state."""
         return CostMeter(self._reader, limit, max_skipped, known)
+
+    def deletion_growth_bytes(self, deletes: list[DeleteRangeRequest], max_bytes: int) -> Job[int]:
+        """See `estimates.deletion_growth_bytes`."""
+        return deletion_growth_bytes(self._reader, deletes, max_bytes)
 
     def index_deleted_keys(self, dead: DeadRanges) -> bool:
         """See `StateMachine.index_deleted_keys`."""

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from kvstore.base.disk_size import deletion_limit_bytes
 from kvstore.base.memory import MEMORY, Reservation
 from kvstore.errors import PERMISSION_DENIED, STOPPED, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.pb.rpc_pb2 import (
@@ -226,6 +227,23 @@ async def test_contenders_for_a_lock_share_the_scan_of_its_queue(tmp_path, monke
             response = await txn(node, {"request_put": {"key": b"a/lock%d" % number}}, oldest)
             assert response.responses[1].response_range.count == 601 + number
         assert len(scanned) <= 1
+
+
+@on_loop
+async def test_a_delete_whose_tombstones_exceed_their_space_is_rejected(tmp_path):
+    assert deletion_limit_bytes(2048 * MIB) == 1280 * MIB
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        await fill(node, 4000)
+        node.admission._surveyor._max_deletion_bytes = 600_000
+        everything = DeleteRangeRequest(**PREFIX).SerializeToString()
+        with pytest.raises(EtcdError, match=r"limit is 600000; delete them in several"):
+            await node.write_async(CommandKind.DELETE_RANGE, everything)
+        assert (await get(node, count_only=True, **PREFIX)).count == 4000
+        for digit in b"0123456789":
+            part = DeleteRangeRequest(key=b"a/%c" % digit, range_end=b"a/%c" % (digit + 1))
+            await node.write_async(CommandKind.DELETE_RANGE, part.SerializeToString())
+        assert (await get(node, count_only=True, **PREFIX)).count == 0
 
 
 @on_loop
