@@ -69,7 +69,12 @@ class ResultMeter:
     async def build[T](self, read: Callable[[], Awaitable[T]]) -> T:
         """Runs `read`, which reports to this meter, until its result is complete."""
         while True:
-            result = await read()
+            try:
+                result = await read()
+            except asyncio.CancelledError:
+                # The read's job may go on, and nobody would release what it reserves.
+                self.is_measuring = True
+                raise
             if not self.is_measuring:
                 return result
             del result

@@ -123,3 +123,14 @@ async def test_a_task_holds_its_last_result_until_its_callbacks_have_run() -> No
     task.add_done_callback(lambda _: seen.append(MEMORY.responses.used_bytes - before))
     await asyncio.sleep(1)
     assert (seen, MEMORY.responses.used_bytes) == ([10], before)
+
+
+@on_loop
+async def test_a_read_that_outlives_its_task_reserves_nothing_more(share: Share) -> None:
+    meter = ResultMeter(Reservation(share))
+    task = asyncio.create_task(meter.build(asyncio.Event().wait))
+    await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.wait((task,))
+    assert not meter.add(MIB)
+    assert share.used_bytes == 0
