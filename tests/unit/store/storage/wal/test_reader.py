@@ -61,7 +61,7 @@ def test_released_entries_are_unavailable_and_later_ones_remain() -> None:
 
 
 def test_release_during_read_is_not_reported_as_corruption(tmp_path: Path) -> None:
-    """A released file is truncated even while a reader has it open."""
+    """A released file keeps its content while a reader has it open."""
 
     class Busy(OsDisk):
         wal: Wal | None = None
@@ -83,7 +83,7 @@ def test_release_during_read_is_not_reported_as_corruption(tmp_path: Path) -> No
     # For segments skipped at startup, the index has only their first record.
     wal, _ = Wal.open(disk, tmp_path, keep_after=0, settled=12, segment_bytes=4 * size)
     disk.wal = wal
-    assert wal.reader.read(6, 12, 10**9) == []
+    assert wal.reader.read(6, 12, 10**9) == model[5:]
     assert wal.reader.read(9, 12, 10**9) == model[8:]
 
 
