@@ -202,6 +202,14 @@ class Applier:
         return min(HELD_ENTRIES, quota_bytes // _QUOTA_STEPS // HELD_ENTRY_BYTES)
 
     @property
+    def _max_output_bytes(self) -> int:
+        """Small entries can write much, so a batch also ends when it has written this much."""
+        quota_bytes = self.machine.config.quota_bytes
+        if quota_bytes <= 0:
+            return APPLY_BATCH_BYTES
+        return min(APPLY_BATCH_BYTES, max(2 * quota_bytes // _QUOTA_STEPS, 2 * HELD_BATCH_BYTES))
+
+    @property
     def commit_stalled(self) -> bool:
         """Whether a background commit has exceeded its timeout."""
         return self._committing and self._clock() - self._commit_began > COMMIT_TIMEOUT_S
@@ -315,7 +323,7 @@ class Applier:
         self._slices += 1
         if (
             len(self._batch.changes) >= APPLY_BATCH_CHANGES
-            or self._batch.output_bytes >= APPLY_BATCH_BYTES
+            or self._batch.output_bytes >= self._max_output_bytes
         ):
             self._shorten(self._batch)
         if self._slices > PREDICT_AFTER_SLICES:
@@ -483,7 +491,7 @@ class Applier:
         entries, self._entries = self._entries, []
         if self.recorded is not None:
             self.recorded += entries
-            self.recorded_bytes += self._batch_bytes
+            self.recorded_bytes += max(self._batch_bytes, batch.output_bytes)
         took_s = self._clock() - self._began
         self.durations.add(took_s)
         if took_s > SLOW_APPLY_S:

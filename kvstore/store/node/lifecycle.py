@@ -502,7 +502,7 @@ class MemberRuntime:
         sweep's data from the CPU caches. There is no delay while the store is nearly full.
         """
         core, machine = self.core, self.core.machine
-        if core.applier.is_held and not machine.swept:
+        if not (machine.swept or self.space.growth.may_sweep):
             return False
         revisions = SWEEP_SLICE_REVISIONS
         if self.config.quota_bytes > 0:

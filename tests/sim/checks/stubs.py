@@ -135,6 +135,7 @@ class StubProcess:
             corrupt_check_s=0.0,
         )
         self.core = SimpleNamespace(
+            applier=SimpleNamespace(_committing=False),
             persisting=None,
             _inbox=[],
             raft=SimpleNamespace(has_ready=lambda: False),
@@ -148,7 +149,7 @@ class StubProcess:
             _writer=SimpleNamespace(_segments=[SimpleNamespace(first_index=GENESIS + 1)])
         )
         self.snapshots = [SimpleNamespace(index=GENESIS)]
-        files = SimpleNamespace(snapshots=lambda: self.snapshots, store_open=True)
+        files = SimpleNamespace(snapshots=lambda: self.snapshots, store_open=True, is_frozen=False)
         self.runtime = SimpleNamespace(
             snapshots=SimpleNamespace(_files=files),
             opened=SimpleNamespace(files=files),

@@ -45,6 +45,14 @@ class StoreGrowth:
         """Whether applies wait for a defragmented store or a snapshot."""
         return self.limit_reached.is_set() or self._runtime.opened.files.is_frozen
 
+    @property
+    def may_sweep(self) -> bool:
+        """Whether compacted versions may be removed. The file's own limit does not prevent that,
+        or a defragmentation would copy them and gain nothing."""
+        if self._pauses or self._runtime.opened.files.is_frozen:
+            return False
+        return self._file_bytes <= self._disk_limit_bytes
+
     def allow(self, growth_bytes: int) -> None:
         """Lets the file grow by this much from its current size."""
         if not self._runtime.core.jobs.paused:  # Otherwise the store may be closed.

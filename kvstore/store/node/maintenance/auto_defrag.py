@@ -16,7 +16,7 @@ import logging
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.base.tasks import wait_event
+from kvstore.base.tasks import poll_until, wait_event
 from kvstore.errors import EtcdError, detach
 from kvstore.store.node.limits import (
     DEFRAG_CHECK_S,
@@ -34,6 +34,8 @@ _LOG = logging.getLogger(__name__)
 _METHOD: Final = "can_spare"
 _NEAR_LIMIT: Final = 1.5
 """The multiple of the quota from which a file is close to its limit."""
+_SWEEP_WAIT_S: Final = 2.0
+"""How long a file at its limit waits for compacted versions to be removed before it is copied."""
 _WORTHWHILE_BYTES: Final = 64 * 1024**2
 """The free pages for which a member with little disk space defragments its store."""
 
@@ -71,6 +73,8 @@ class AutoDefrag:
             rank = sum(member < runtime.member_id for member in runtime.core.machine.members)
             await wait_event(growth.limit_reached, DEFRAG_CHECK_S * (1 + rank / 10))
             await self._wait_for_snapshot()
+            if growth.limit_reached.is_set():
+                await poll_until(lambda: runtime.core.machine.swept, SPACE_WAIT_S, _SWEEP_WAIT_S)
             if runtime.swaps.is_active:
                 await runtime.swaps.wait_idle()
                 growth.limit_reached.clear()  # The next tick examines the new store.

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from kvstore.base.memory import MEMORY, Reservation, Share
 from kvstore.base.result_meter import reserve
-from kvstore.base.tasks import TaskSet, cancel_and_wait
+from kvstore.base.tasks import TaskSet, cancel_and_wait, poll_until
 from kvstore.errors import (
     REQUEST_TOO_LARGE,
     STOPPED,
@@ -60,6 +60,7 @@ _NEGLIGIBLE_BYTES: Final = 256 * 1024
 _RESULT_COPIES: Final = 3
 """A result is copied when its parts are joined, and again when it gets its header."""
 _BRIEF_TURN_S: Final = 0.1
+_ROOM_POLL_S: Final = 0.02
 _FEATURE_WAIT_S: Final = 1.0
 _FEATURE_RETRY_S: Final = 10.0
 
@@ -123,7 +124,7 @@ class WriteAdmission:
     ) -> None:
         self._node = node
         self._core, self._loop = runtime.core, runtime.loop
-        self._features = features
+        self._quota, self._features = quota, features
         self._surveyor = WriteSurveyor(node, runtime.core, quota)
         self._long_measurement = asyncio.Lock()
         """Held from the start of a long measurement until its write has its reservations."""
@@ -254,9 +255,13 @@ class WriteAdmission:
             async with timeout:
                 self._waiting.add(timeout)
                 if cost is None:
-                    return await self._measure_and_reserve(write, reservations, timeout)
-                await reservations.take(cost)
-                return Measurement(cost, None)
+                    measurement = await self._measure_and_reserve(write, reservations, timeout)
+                else:
+                    measurement = Measurement(cost, None)
+                    await reservations.take(cost)
+                if measurement.cost.growth_bytes - len(write.payload) >= _NEGLIGIBLE_BYTES:
+                    await poll_until(self._may_grow, _ROOM_POLL_S)
+                return measurement
         except TimeoutError:
             if self._is_closed:
                 raise STOPPED from None
@@ -264,6 +269,17 @@ class WriteAdmission:
             raise TOO_MANY_REQUESTS from None
         finally:
             self._waiting.discard(timeout)
+
+    def _may_grow(self) -> bool:
+        """Returns whether a write that adds much more than its own size may be proposed.
+
+        No link or log slows such writes down, so they would outrun the compactions that make room.
+        A store that is full for good rejects them through its alarm.
+        """
+        core = self._core
+        if core.jobs.paused or core.applier.is_held:
+            return False
+        return self._quota.is_full(1) or not core.machine.over_quota(0)
 
     async def _measure_and_reserve(
         self, write: Write, reservations: _Reservations, waiting: asyncio.Timeout

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
@@ -244,6 +245,51 @@ async def test_a_delete_whose_tombstones_exceed_their_space_is_rejected(tmp_path
             part = DeleteRangeRequest(key=b"a/%c" % digit, range_end=b"a/%c" % (digit + 1))
             await node.write_async(CommandKind.DELETE_RANGE, part.SerializeToString())
         assert (await get(node, count_only=True, **PREFIX)).count == 0
+
+
+@pytest.mark.patches
+@on_loop
+async def test_copies_wait_for_the_compactions_that_make_room(tmp_path):
+    settings = {"quota_bytes": 4 * MIB, "auto_compaction_quota_percent": 50}
+    async with running(tmp_path, "a", **settings) as nodes:
+        node = nodes.by_name["a"]
+        await fill(node, 4, bytes(MIB // 4))
+        core = runtime_of(node).core
+        write, used = core.write, []
+
+        def recording(kind, *arguments):
+            if kind == CommandKind.METERED:
+                used.append(node.machine.used_bytes)
+            write(kind, *arguments)
+
+        with patch.object(core, "write", recording):
+            for _ in range(20):
+                await txn(node, *copies(4))
+        assert len(used) == 20
+        assert max(used) < 4 * MIB
+
+
+@on_loop
+async def test_a_member_that_catches_up_on_copies_keeps_its_file_small(tmp_path):
+    """It reaches the limit of its file with compacted versions that it has not removed yet."""
+    settings = {"quota_bytes": 4 * MIB, "auto_compaction_quota_percent": 50}
+    async with running(tmp_path, "a", "b", "c", **settings) as nodes:
+        leader = await nodes.leader()
+        follower = next(each for each in nodes.by_name.values() if each is not leader)
+        await fill(leader, 4, bytes(MIB // 4))
+        await txn(leader, *copies(1))
+        runtime = runtime_of(follower)
+        with runtime.space.growth.paused():
+            for _ in range(40):
+                await txn(leader, *copies(4))
+        sizes = []
+
+        def has_caught_up():
+            sizes.append(runtime.opened.files.store_sizes().total_bytes)
+            return follower.revision == leader.revision
+
+        await until_async(has_caught_up, timeout_s=120)
+        assert max(sizes) < 12 * MIB
 
 
 @on_loop
