@@ -138,6 +138,7 @@ async def test_a_user_without_permission_learns_nothing_about_the_cost(tmp_path)
         assert (await txn(node, *copies(1), principal=root)).succeeded
 
 
+@pytest.mark.patches
 @on_loop
 async def test_a_write_whose_keys_grow_on_the_way_is_measured_again(tmp_path):
     async with running(tmp_path, "a", "b", "c") as nodes:
@@ -335,6 +336,7 @@ async def test_only_writes_that_need_an_allowance_enable_the_feature(tmp_path):
         assert METERED_WRITES in node.machine.features
 
 
+@pytest.mark.patches
 @on_loop
 async def test_with_an_older_member_writes_are_limited_but_have_no_allowance(tmp_path):
     async def supported(_request):
@@ -353,6 +355,7 @@ async def test_with_an_older_member_writes_are_limited_but_have_no_allowance(tmp
         assert METERED_WRITES not in node.machine.features
 
 
+@pytest.mark.patches
 @on_loop
 async def test_writes_that_read_values_are_measured_once_too_many_are_pending(tmp_path):
     async with running(tmp_path, "a", max_request_bytes=128 * MIB) as nodes:
