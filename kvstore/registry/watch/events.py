@@ -60,6 +60,11 @@ class EventBuilder:
         self._left_at: dict[InstanceName, int] = {}
         """The revision at which each instance left the selection, `_NEVER` or `_ELSEWHERE`."""
 
+    @property
+    def unselected_count(self) -> int:
+        """The number of instances for which it holds a number."""
+        return len(self._left_at)
+
     def changed(self, delta: Delta, *, was: bool, now: bool) -> FeedEvent | None:
         """Returns the event for a change, if any. `was` and `now` tell whether the instance is
         selected before and after it."""

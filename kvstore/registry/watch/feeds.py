@@ -15,6 +15,7 @@ Invariants:
    snapshot that follows a gap has the removals in that gap, which are read from the journal. If
    the journal may lack some, the snapshot also names the instances outside the selection, so that
    the subscriber can tell which are gone.
+5. Everything that a feed keeps is charged to the member's account (see `feed_memory`).
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ from kvstore.registry.history import History
 from kvstore.registry.lookups import chosen_entries, read_entries
 from kvstore.registry.selection import Selection
 from kvstore.registry.watch.events import EventBuilder, FeedEvent
+from kvstore.registry.watch.feed_memory import ITEM_BYTES, FeedMemory
 
 ALL_NAMESPACES: Final = "*"
 
@@ -67,6 +69,7 @@ class Batch:
         "is_snapshot",
         "revision",
         "self_preservation",
+        "size_bytes",
         "unselected",
     )
 
@@ -89,6 +92,8 @@ class Batch:
         self.entries = entries or ()
         self.unselected = unselected
         """The other instances in the scope, if this is a snapshot that may lack final events."""
+        self.size_bytes = 0
+        """An estimate of its memory once it is encoded, if a feed keeps it."""
         self.encoded: bytes | None = None
         """The batch's protobuf encoding, cached by the front end for all subscribers."""
         self.encoding = asyncio.Lock()
@@ -236,7 +241,8 @@ _UNACKED_MAX: Final = 256
 class _Gap:
     """The snapshot that ends a gap. The first subscriber that needs it builds it."""
 
-    def __init__(self) -> None:
+    def __init__(self, size_bytes: int) -> None:
+        self.size_bytes = size_bytes
         self.building = asyncio.Lock()
         self.snapshot: Batch | None = None
 
@@ -252,7 +258,9 @@ class Feed:
         selection: Selection,
         on_leave: Callable[[Feed, Subscriber], None],
     ) -> None:
-        """`on_leave` is called with each subscriber that leaves."""
+        """`on_leave` is called with each subscriber that leaves. Raises TOO_MANY_REQUESTS."""
+        self._memory = FeedMemory()
+        self._is_closed = False
         self._catalog = catalog
         self._history = history
         self._on_leave = on_leave
@@ -262,7 +270,7 @@ class Feed:
         self.flushes = 0
         """The number of flushes that processed changes."""
         self._batches: deque[Batch] = deque()
-        self._events = 0
+        self._events = self._batch_bytes = 0
         self.oldest = 0
         """The number of the oldest retained batch."""
         self._pending: list[Delta] = []
@@ -276,6 +284,7 @@ class Feed:
         self._builder = EventBuilder(selection, catalog.revision)
         self._selected: dict[ServiceName, dict[str, CatalogEntry]] = {}
         """The selected entries of each changed service, if the selection is not `is_plain`."""
+        self._selected_count = 0
         self._standby = StandbyTracker(catalog, selection)
         service = scope if isinstance(scope, ServiceName) else None
         self._subscription: Subscription = catalog.subscribe(self._on_catalog_change, service)
@@ -293,6 +302,8 @@ class Feed:
         """Closes the feed after its last subscriber has left."""
         self._subscription.close()
         self._pending.clear()
+        self._is_closed = True
+        self._memory.release()
 
     def leave(self, subscriber: Subscriber) -> None:
         """Removes a subscriber."""
@@ -336,17 +347,17 @@ class Feed:
             if self.selection.is_plain
             else self._diff_events(deltas)
         )
-        if not events:
-            return
-        batch = Batch(events[0].revision, deltas[-1].revision, self.self_preservation(), events)
-        if any(batch.for_watch(each.started_at) is not None for each in self.subscribers):
-            self._publish(batch)
+        if events:
+            batch = Batch(events[0].revision, deltas[-1].revision, self.self_preservation(), events)
+            if any(batch.for_watch(each.started_at) is not None for each in self.subscribers):
+                self._publish(batch)
+        self._charge()
 
     def _restart(self) -> None:
         """Sends every subscriber a snapshot after the catalog was reloaded."""
         self._needs_snapshot = False
         self._pending.clear()
-        self._selected.clear()
+        self._discard_selected()
         self._standby.clear()
         self._builder = EventBuilder(self.selection, self._catalog.revision)
         # These subscribers are equally up to date. With the same gap, they share one message.
@@ -422,6 +433,8 @@ class Feed:
     def _publish(self, batch: Batch) -> None:
         self._batches.append(batch)
         self._events += len(batch.events)
+        batch.size_bytes = _size_bytes([event.entry for event in batch.events])
+        self._batch_bytes += batch.size_bytes
         while self._events > limits.SUBSCRIBER_EVENTS_MAX and len(self._batches) > 1:
             self._drop_oldest()
         for subscriber in self.subscribers:
@@ -431,7 +444,9 @@ class Feed:
         self._wake()
 
     def _drop_oldest(self) -> None:
-        self._events -= len(self._batches.popleft().events)
+        batch = self._batches.popleft()
+        self._events -= len(batch.events)
+        self._batch_bytes -= batch.size_bytes
         self.oldest += 1
 
     def trim(self) -> None:
@@ -441,6 +456,34 @@ class Feed:
         slowest = min((each.position for each in self.subscribers), default=self.end)
         while self.oldest < slowest:
             self._drop_oldest()
+        self._charge()
+
+    def _charge(self) -> None:
+        """Charges what the feed keeps. Without room, its subscribers get snapshots instead."""
+        if self._is_closed:
+            return
+        if not self._memory.has_room(self._kept_bytes()):
+            self._snapshot = None
+            self._gaps.clear()
+            self._discard_selected()
+        while self._batches and not self._memory.has_room(self._kept_bytes()):
+            self._drop_oldest()
+        if not self._memory.has_room(self._kept_bytes()):
+            self._restart()
+        self._memory.record(self._kept_bytes())
+
+    def _kept_bytes(self) -> int:
+        items = self._selected_count + self._builder.unselected_count + self._standby.service_count
+        size_bytes = items * ITEM_BYTES + self._batch_bytes
+        if self._snapshot is not None:
+            size_bytes += self._snapshot.size_bytes
+        for gap in self._gaps.values():
+            size_bytes += gap.size_bytes
+        return size_bytes
+
+    def _discard_selected(self) -> None:
+        self._selected.clear()
+        self._selected_count = 0
 
     def _wake(self) -> None:
         """Wakes all subscribers, a limited number per event loop iteration."""
@@ -477,8 +520,10 @@ class Feed:
         after."""
         events: list[FeedEvent] = []
         for name, service_deltas in _by_service(deltas).items():
-            before = self._selected.pop(name, None) or self._choose(name, service_deltas)
+            known = self._selected.pop(name, {})
+            before = known or self._choose(name, service_deltas)
             after = self._choose(name)
+            self._selected_count += len(after) - len(known)
             if after:
                 self._selected[name] = after
             changed: dict[str, bool] = {}  # whether the subscribers have each instance so far
@@ -527,8 +572,11 @@ class Feed:
             if work >= limits.READING_SLICE_INSTANCES and entries[-1] is not snapshot.entries[-1]:
                 work = 0
                 await asyncio.sleep(0)
-        self._snapshot = Batch(0, snapshot.revision, snapshot.self_preservation, (), selected)
-        return self._snapshot
+        filtered = Batch(0, snapshot.revision, snapshot.self_preservation, (), selected)
+        filtered.size_bytes = _size_bytes(selected)
+        self._snapshot = filtered
+        self._charge()
+        return filtered
 
     async def add_removals(
         self, snapshot: Batch, after: int, registered: Sequence[CatalogEntry]
@@ -540,7 +588,8 @@ class Feed:
         if gap is None:
             if len(self._gaps) >= _VARIANTS_MAX:
                 self._gaps.clear()
-            gap = self._gaps[after, snapshot.revision] = _Gap()
+            gap = self._gaps[after, snapshot.revision] = _Gap(snapshot.size_bytes)
+            self._charge()
         await gap.building.acquire()  # Compiled code cannot use `async with`.
         try:
             batch = gap.snapshot or await self._read_gap(snapshot, after, registered)
@@ -577,6 +626,10 @@ class Feed:
         return self._catalog.self_preservation.get(self.scope)
 
 
+def _size_bytes(entries: Sequence[CatalogEntry]) -> int:
+    return sum([ITEM_BYTES + len(entry.value) for entry in entries])
+
+
 def _by_service(deltas: Sequence[Delta]) -> dict[ServiceName, list[Delta]]:
     groups: dict[ServiceName, list[Delta]] = {}
     for delta in deltas:
@@ -611,6 +664,11 @@ class StandbyTracker:
         self._catalog = catalog
         self._selection = selection
         self._capacities: dict[ServiceName, Capacity] = {}
+
+    @property
+    def service_count(self) -> int:
+        """The number of services whose totals it holds."""
+        return len(self._capacities)
 
     def clear(self) -> None:
         """Discards the totals after the catalog was reloaded."""

@@ -67,7 +67,7 @@ class WatchManager:
         self, scope: Scope, selection: Selection, *, id_: str = "", after_revision: int = 0
     ) -> Subscriber:
         """Starts a watch, which the caller must close. Raises UNAVAILABLE if the subscriber is
-        ahead of this member and the cluster is unreachable."""
+        ahead of this member and the cluster is unreachable, or TOO_MANY_REQUESTS."""
         await self.catalog.wait_ready()
         if after_revision > self.catalog.revision:
             # The subscriber has seen a later revision on another member.
@@ -79,10 +79,10 @@ class WatchManager:
         if after_revision and selection.omits_standby and isinstance(scope, ServiceName):
             # A resumed watch has no snapshot that would parse the instances in slices.
             await read_entries(self.catalog.entries(scope))
-        feed = self._feeds.setdefault(scope, {}).get(selection)
+        feed = self._feeds.get(scope, {}).get(selection)
         if feed is None:
             feed = Feed(self.catalog, self._history, scope, selection, self._left)
-            self._feeds[scope][selection] = feed
+            self._feeds.setdefault(scope, {})[selection] = feed
         subscriber = Subscriber(feed, id_, after_revision)
         subscriber.sent_at = asyncio.get_running_loop().time()
         feed.flush()
