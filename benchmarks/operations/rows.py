@@ -114,7 +114,8 @@ def _add_member(side: Side) -> Server:
 
 
 def _wait_caught_up(side: Side, server: Server, deadline: float, revision: int = 0) -> float:
-    """Waits until `server` has applied `revision`, or by default the leader's current one.
+    """Waits until `server` has applied `revision`, or by default the one that the leader had a poll
+    earlier. Under write load, a follower rarely has the very latest one.
 
     Returns the peak anonymous memory observed in MB.
     """
@@ -126,11 +127,11 @@ def _wait_caught_up(side: Side, server: Server, deadline: float, revision: int =
         peak_mb = max(peak_mb, memory_mb(server)["anonymous"])
         try:
             target = revision or _revision(side, side.leader, request)
+            time.sleep(POLL_S)
             if _revision(side, server, request) >= target:
                 return peak_mb
         except CallError:
             pass  # The server is not serving yet.
-        time.sleep(POLL_S)
     raise StoreError(f"{server.name} did not catch up in time; peak memory {peak_mb:.0f} MB")
 
 
