@@ -9,26 +9,39 @@ from kvstore.store.backup.bbolt_format import (
     BRANCH_ELEMENT,
     HEADER,
     LEAF,
-    LEAF_ELEMENT,
     PAGE_BYTES,
 )
 
-_pack_leaf_element: Final = LEAF_ELEMENT.pack
+_ELEMENT_BYTES: Final = 16
+_OFFSET_AT: Final = 4
+_KEY_LENGTH_AT: Final = 8
+_VALUE_LENGTH_AT: Final = 12
+"""The layout of a `LEAF_ELEMENT`. Compiled code fills one in much faster than `struct` does."""
 
 
 def leaf(number: int, pages: int, keys: list[bytes], values: list[bytes], flags: int) -> bytes:
     """Returns a leaf of `pages` pages that starts at page `number`."""
-    element_bytes: int = LEAF_ELEMENT.size
-    offset = len(keys) * element_bytes
-    elements: list[bytes] = []
-    data: list[bytes] = []
+    end = len(keys) * _ELEMENT_BYTES
+    elements = bytearray(end)
+    at = 0
     for key, value in zip(keys, values):  # noqa: B905 - mypyc does not optimize a strict zip
-        key_bytes, value_bytes = len(key), len(value)
-        elements.append(_pack_leaf_element(flags, offset, key_bytes, value_bytes))
-        data.append(key)
-        data.append(value)
-        offset += key_bytes + value_bytes - element_bytes
-    return _page(number, pages, LEAF, elements, data, len(keys) * element_bytes + offset)
+        elements[at] = flags
+        _set_field(elements, at + _OFFSET_AT, end - at)
+        _set_field(elements, at + _KEY_LENGTH_AT, len(key))
+        _set_field(elements, at + _VALUE_LENGTH_AT, len(value))
+        at += _ELEMENT_BYTES
+        end += len(key) + len(value)
+    body = [bytes(elements)] * (1 + 2 * len(keys))
+    body[1::2], body[2::2] = keys, values
+    return _page(number, pages, LEAF, len(keys), body, end)
+
+
+def _set_field(elements: bytearray, at: int, value: int) -> None:
+    """Writes a little-endian number over zeros."""
+    while value:
+        elements[at] = value & 0xFF
+        value >>= 8
+        at += 1
 
 
 def branch(number: int, pages: int, children: list[tuple[bytes, int]]) -> bytes:
@@ -39,13 +52,13 @@ def branch(number: int, pages: int, children: list[tuple[bytes, int]]) -> bytes:
         elements.append(BRANCH_ELEMENT.pack(offset, len(key), page))
         offset += len(key) - BRANCH_ELEMENT.size
     keys = [key for key, _ in children]
-    return _page(number, pages, BRANCH, elements, keys, elements_bytes + offset)
+    return _page(number, pages, BRANCH, len(children), elements + keys, elements_bytes + offset)
 
 
 def _page(
-    number: int, pages: int, kind: int, elements: list[bytes], data: list[bytes], body_bytes: int
+    number: int, pages: int, kind: int, count: int, body: list[bytes], body_bytes: int
 ) -> bytes:
     free_bytes = pages * PAGE_BYTES - HEADER.size - body_bytes
     assert free_bytes >= 0, "the records changed between the two passes"
-    head = HEADER.pack(number, kind, len(elements), pages - 1)
-    return b"".join([head, *elements, *data, bytes(free_bytes)])
+    head = HEADER.pack(number, kind, count, pages - 1)
+    return b"".join([head, *body, bytes(free_bytes)])

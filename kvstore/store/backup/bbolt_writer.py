@@ -12,7 +12,8 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import accumulate, islice, pairwise
+from itertools import accumulate, islice, pairwise, repeat
+from operator import add
 from typing import Final, NamedTuple
 
 from kvstore.store.backup.bbolt_format import (
@@ -126,7 +127,7 @@ class _Tree:
         pending: list[int] = []
         is_last = False
         while not is_last:
-            batch = [size + overhead for size in islice(value_sizes, _SIZES_BATCH)]
+            batch = list(map(add, islice(value_sizes, _SIZES_BATCH), repeat(overhead)))
             is_last = len(batch) < _SIZES_BATCH
             pending += batch
             ends = list(accumulate(pending, initial=0))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice, repeat
-from operator import lt, sub
+from operator import itemgetter, lt, sub
 from typing import Any, Final, NoReturn
 
 import google_crc32c
@@ -18,7 +18,7 @@ from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.lmdb.checksummed import CRC_BYTES, RESIDUE
 
 _extend: Final = google_crc32c.extend
-_PAYLOAD_END: Final = -CRC_BYTES
+_without_checksum: Final = itemgetter(slice(-CRC_BYTES))
 
 
 def value_sizes(raw: Any, table: Any, fail: Callable[[str, lmdb.Error], NoReturn]) -> Iterator[int]:
@@ -57,12 +57,14 @@ def _verified(
     table: Any, items: list[tuple[bytes, bytes]], last_key: bytes
 ) -> tuple[list[bytes], list[bytes]]:
     """Returns the keys and payloads of records that must follow `last_key`."""
-    keys = [key for key, _ in items]
-    if _extend(table.seed, table.crc_reset.join(map(b"".join, items))) != RESIDUE:
+    keys, values = [key for key, _ in items], [value for _, value in items]
+    parts = [table.crc_reset] * (3 * len(items) - 1)
+    parts[0::3], parts[1::3] = keys, values
+    if _extend(table.seed, b"".join(parts)) != RESIDUE:
         _raise_corrupt(table, f"record checksum mismatch from key {keys[0][:64].hex()} (hex) on")
     if not all(map(lt, [last_key, *keys], keys, strict=False)):
         _raise_corrupt(table, f"keys are out of order from key {keys[0][:64].hex()} (hex) on")
-    return keys, [stored[:_PAYLOAD_END] for _, stored in items]
+    return keys, list(map(_without_checksum, values))
 
 
 def _raise_corrupt(table: Any, reason: str) -> NoReturn:
