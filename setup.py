@@ -28,7 +28,7 @@ COMPILED = {
     "kvstore/base": "bounded_cache memory protobuf_wire timestamps",
     "kvstore/store/storage": "fault_points",
     "kvstore/store/storage/lmdb": "txn checksummed commit_guard commit_pages page_checksums "
-    "page_format branch_cache leaf_nodes",
+    "page_format branch_cache leaf_nodes bulk_scan pages",
     "kvstore/store/storage/wal": "log format index writer",
     "kvstore/store/statemachine": "apply batch command cost estimates write_txn prediction "
     "handlers change_journal leases machine mvcc results tables txn wire",
@@ -67,7 +67,7 @@ COMPILED = {
     "kvstore/registry": "catalog catalog_entries changes lifecycle lookups response_cache "
     "selection service write_path",
     "kvstore/registry/health": "expiry self_preservation heartbeats held_instances liveness",
-    "kvstore/registry/watch": "events feeds",
+    "kvstore/registry/watch": "events feeds feed_memory",
     "kvstore/extensions/mesh/quotas": "ledger local_allowance",
     "kvstore/extensions/mesh/ext_authz": "account authorizer response",
     "kvstore/extensions/zookeeper": "connection jute pipeline reads session watches",

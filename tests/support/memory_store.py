@@ -301,7 +301,7 @@ class MemoryStore:
     def check_written(self) -> None:
         """Does nothing, because writes to memory cannot fail."""
 
-    def verify_pages(self) -> None:
+    def verify_pages(self, unread: Sequence[str] = ()) -> None:
         """Does nothing, because there are no pages."""
 
     def sync(self) -> None:

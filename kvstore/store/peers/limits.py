@@ -92,10 +92,10 @@ PING_TIMEOUT_MAX_S: Final = 15.0
 """The ping timeout even if other data arrives. After a corrupted length prefix, the receiver would
 treat all further data as part of one frame."""
 
-CHUNK_BYTES: Final = 256 * 1024
+CHUNK_BYTES: Final = 1024**2
 """The chunk size of snapshot transfers."""
 
-CHUNKS_UNWRITTEN_BYTES_MAX: Final = 8 * 1024**2
+CHUNKS_UNWRITTEN_BYTES_MAX: Final = 16 * 1024**2
 """The size of received chunks waiting for the disk above which reading is paused."""
 
 SNAPSHOT_IDLE_S: Final = 15.0

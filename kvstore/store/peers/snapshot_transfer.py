@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -57,7 +56,7 @@ class SnapshotSink:
     worker: Worker
     """The thread that writes snapshot files."""
     extractor: Worker
-    """The thread that reads them back and writes the store."""
+    """The thread that verifies them and writes the store."""
     on_snapshot: Callable[[InstallSnapshot, Path], None]
     prepare: Callable[[SnapshotMeta, Path], Awaitable[None]] = no_preparation
     """Prepares a file before it is passed to `on_snapshot`. See `LocalMember`."""
@@ -229,10 +228,9 @@ class SnapshotReception:
         self._sink = sink
         self._message: InstallSnapshot | None = None
         self._size_bytes = self.missing_bytes = -1  # Unknown until the sender announces the size.
-        self._chunks: deque[bytes] = deque()
+        self._chunks: list[bytes] = []
         self._unwritten_bytes = 0
         self._arrived = asyncio.Event()
-        self._extraction_error: BaseException | None = None
         self.task = asyncio.get_running_loop().create_task(self._receive(before))
 
     def lost(self) -> None:
@@ -365,26 +363,17 @@ class SnapshotReception:
             if not self._chunks:
                 await self._next()
                 continue
-            data = b"".join(self._chunks)
-            self._chunks.clear()
-            if await self._sink.worker.run(partial(receiver.write, data)):
-                self._sink.extractor.submit(receiver.extract, self._extracted)
-            self._raise_extraction_error()
-            self._unwritten_bytes -= len(data)
+            chunks, self._chunks = self._chunks, []
+            await asyncio.gather(
+                self._sink.worker.run(partial(receiver.write, chunks)),
+                self._sink.extractor.run(partial(receiver.extract, chunks)),
+            )
+            self._unwritten_bytes -= sum(map(len, chunks))
             faults.point("transfer.chunk_received")
             self._connection.pause_receiving(self._unwritten_bytes > CHUNKS_UNWRITTEN_BYTES_MAX)
 
-    def _extracted(self, _value: object, error: BaseException | None) -> None:
-        self._extraction_error = self._extraction_error or error
-
-    def _raise_extraction_error(self) -> None:
-        if self._extraction_error is not None:
-            raise self._extraction_error
-
     async def _finish(self, receiver: SnapshotReceiver) -> tuple[Path, SnapshotHeader]:
         await self._sink.worker.run(receiver.sync)
-        await self._sink.extractor.run(lambda: None)
-        self._raise_extraction_error()
         return await self._sink.extractor.run(receiver.finish)
 
     async def _send_keepalives(self) -> None:

@@ -38,7 +38,7 @@ SNAPSHOT_CHUNK_BYTES: Final = 2 * THROTTLED_READ_BYTES - 8 * 1024
 """The maximum snapshot payload covered by one checksum. With its frame header and the partial
 blocks at both ends, a chunk takes two throttled reads."""
 
-SNAPSHOT_SYNC_BYTES: Final = 16 * 1024**2
+SNAPSHOT_SYNC_BYTES: Final = 8 * 1024**2
 """The sync interval while writing a snapshot, so that the WAL never waits for the whole file."""
 
 KEY_BYTES_MAX: Final = 400

@@ -118,7 +118,7 @@ def announce(size_bytes: int, metadata: bytes = b"") -> None:
 
 def produce(write_copy: Callable[[Path, bytes], None]) -> NoReturn:
     """The main function of the subprocess. Calls `write_copy` with the store and the request."""
-    enter_background()
+    enter_background(is_awaited=True)
     try:
         write_copy(Path(sys.argv[1]), sys.stdin.buffer.read())
     except StorageError as error:

@@ -8,7 +8,8 @@
 
 A frame's CRC covers its kind, length and payload, and is chained to the previous frame's CRC, so
 lost or reordered chunks are detected. The file is written as `….kvs.tmp`, synced, read back from
-the device and renamed, and then the directory is synced. Followers are sent the same bytes.
+the device and renamed, and then the directory is synced. Followers are sent the same bytes (see
+`snapshot_receiver`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Self
+from typing import Final, Protocol, Self
 
 import google_crc32c
 import msgpack
@@ -61,6 +62,13 @@ class SnapshotHeader:
     conf: ConfState
     cluster_id: int
     engine: EngineInfo
+
+
+class FrameSource(Protocol):
+    """The methods of `File` that reading a snapshot from its start uses."""
+
+    def size(self) -> int: ...
+    def read_at(self, offset: int, size_bytes: int) -> bytes: ...
 
 
 def snapshot_name(index: int, term: int) -> str:
@@ -186,6 +194,7 @@ class TempSnapshot:
         if self._position - self._synced >= SNAPSHOT_SYNC_BYTES:
             # Sync incrementally, so that a WAL sync never waits for a gigabyte of snapshot data.
             self._file.datasync()
+            self._file.drop_cache()
             self._synced = self._position
 
     def sync(self) -> None:
@@ -201,7 +210,7 @@ class TempSnapshot:
     def _publish(
         self, header: SnapshotHeader, check: Callable[[Path], None] = lambda _path: None
     ) -> None:
-        """Durably renames the file, which has been read back and has this header."""
+        """Durably renames the file, which has been verified and has this header."""
         _check_name(self._temp_path, self._path.name, header)
         check(self._temp_path)
         disk_point("snapshot.read_back", self._temp_path)
@@ -410,8 +419,8 @@ def _frames(disk: Disk, path: Path) -> Generator[bytes]:
         yield from read_frames(file, path)
 
 
-def read_frames(file: File, path: Path) -> Iterator[bytes]:
-    """Like `_frames`, for an open file. It reads no further than the next frame's header."""
+def read_frames(file: FrameSource, path: Path) -> Iterator[bytes]:
+    """Like `_frames`. It reads each byte once, and no further than the next frame's header."""
     if file.read_at(0, len(_MAGIC)) != _MAGIC:
         raise SnapshotCorruptError(path, 0, "not a snapshot file")
     position, chain = len(_MAGIC), 0

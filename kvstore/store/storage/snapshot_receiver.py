@@ -1,12 +1,14 @@
 """Writes a snapshot that arrives from another member, and extracts its store at the same time.
 
-One thread writes and syncs the file. A second one follows it: it reads the synced part back from
-the device, verifies its checksums, and writes the image. A single pass thus covers the network, the
-disk and the extraction.
+One thread writes and syncs the file, while a second one verifies the checksums of the same bytes
+and writes the image. The file is not read back: the member takes a snapshot of its own right after
+the installation, and the sender still has the data.
 """
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -27,10 +29,41 @@ _LOOKAHEAD_BYTES: Final = SNAPSHOT_CHUNK_BYTES_MAX + 3 * FRAME_HEADER_BYTES
 header."""
 
 
+class _ArrivedBytes:
+    """The part of a file that has arrived but has not been read. Implements `FrameSource`."""
+
+    def __init__(self) -> None:
+        self._chunks: deque[memoryview] = deque()
+        self._position = 0
+        self.unread_bytes = 0
+
+    def append(self, chunk: bytes) -> None:
+        self._chunks.append(memoryview(chunk))
+        self.unread_bytes += len(chunk)
+
+    def size(self) -> int:
+        return self._position + self.unread_bytes
+
+    def read_at(self, offset: int, size_bytes: int) -> bytes:
+        assert offset == self._position, "frames are read in order"
+        parts = []
+        while size_bytes and self._chunks:
+            chunk = self._chunks.popleft()
+            if len(chunk) > size_bytes:
+                self._chunks.appendleft(chunk[size_bytes:])
+            parts.append(chunk[:size_bytes])
+            size_bytes -= len(parts[-1])
+        data = b"".join(parts)
+        self._position += len(data)
+        self.unread_bytes -= len(data)
+        return data
+
+
 class SnapshotReceiver(TempSnapshot):
     """A context manager that removes the snapshot and the store unless `finish` has succeeded.
 
-    Call `write` and `sync` from one thread, and `extract` and `finish` from one thread.
+    Pass all chunks to both `write` and `extract`. Call `write` and `sync` from one thread, and
+    `extract` and `finish` from one thread.
     """
 
     def __init__(
@@ -42,33 +75,26 @@ class SnapshotReceiver(TempSnapshot):
         self._store: File | None = None
         self._store_bytes = 0
         self._header: SnapshotHeader | None = None
-        self._read_bytes = 0
-        try:
-            self._reader = disk.open(self._temp_path)
-        except BaseException:
-            super().__exit__()
-            raise
-        self._payloads = read_frames(self._reader, self._temp_path)
+        self._arrived = _ArrivedBytes()
+        self._payloads = read_frames(self._arrived, self._temp_path)
 
     def __exit__(self, *failure: object) -> None:
-        self._reader.close()
         if self._store is not None:
             self._store.close()
             if not self._published:
                 self._disk.unlink(self._store.path)
         super().__exit__(*failure)
 
-    def write(self, raw: bytes) -> bool:
-        """Appends bytes to the snapshot. Returns whether more of it can now be extracted."""
-        before = self._synced
-        self._append(raw)
-        return self._synced > before
+    def write(self, chunks: Sequence[bytes]) -> None:
+        """Appends to the snapshot file. Raises StorageError."""
+        for chunk in chunks:
+            self._append(chunk)
 
-    def extract(self) -> None:
-        """Extracts the part that has been synced. Raises StorageError."""
-        end = self._synced - _LOOKAHEAD_BYTES
-        self._reader.drop_cache()
-        while self._read_bytes < end and self._extract_frame():
+    def extract(self, chunks: Sequence[bytes]) -> None:
+        """Verifies and extracts the frames that are certain to be complete. Raises StorageError."""
+        for chunk in chunks:
+            self._arrived.append(chunk)
+        while self._arrived.unread_bytes > _LOOKAHEAD_BYTES and self._extract_frame():
             pass
 
     def finish(self) -> tuple[Path, SnapshotHeader]:
@@ -76,7 +102,6 @@ class SnapshotReceiver(TempSnapshot):
 
         Raises StorageError, also if it is not the snapshot that was announced.
         """
-        self._reader.drop_cache()
         while self._extract_frame():
             pass
         assert self._header is not None, "a file without a header has been rejected"
@@ -90,7 +115,6 @@ class SnapshotReceiver(TempSnapshot):
         payload = next(self._payloads, None)
         if payload is None:
             return False
-        self._read_bytes += FRAME_HEADER_BYTES + len(payload)
         if self._header is None:
             self._header = parse_header(self._temp_path, payload)
             if self._store_path is not None:

@@ -177,12 +177,13 @@ class Store(Protocol):
         """Raises StoreCorruptError if write-back of an unsynced page has failed, or if any thread
         has found a corrupt page. The check takes microseconds."""
 
-    def verify_pages(self) -> None:
+    def verify_pages(self, unread: Sequence[str] = ()) -> None:
         """Raises StoreCorruptError unless the file is as the last commit left it.
 
         Only this process knows that commit, so it must call this when another one reads the file.
         It runs in a thread. Of a table that only grows, it verifies the end: the records cannot be
-        outdated, and the reader verifies their checksums, order and number.
+        outdated, and the reader verifies their checksums, order and number. The same goes for the
+        `unread` tables, which the other process does not use.
         """
 
     def sync(self) -> None:

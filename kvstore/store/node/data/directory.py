@@ -11,7 +11,7 @@ import logging
 import re
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -87,7 +87,7 @@ class MemberFiles:
         self._next_store = layout.next_store
         self.received_store = layout.received_store
         """The store that is extracted from a snapshot while it arrives."""
-        self._is_next_store_synced = True
+        self._is_next_store_received = False
         self._lock = lock
         self._store: Store | None = None
         self._sizes = StoreSizes(0, 0)
@@ -96,7 +96,7 @@ class MemberFiles:
         self.is_frozen = False
         """Whether the store stands in for a snapshot, and so must stay synced and unchanged."""
         self.is_verified = True
-        """False while only the structure of the store has been verified since the start."""
+        """False until this process has verified all records, after a quick start or a transfer."""
         self.repairs = RepairHistory(disk, layout.repairs, host.wall_s)
         ticks = max(2, config.election_ms // config.heartbeat_ms)
         self.machine_config = StateMachineConfig(
@@ -339,7 +339,7 @@ class MemberFiles:
                 ) from None
         if self._store is not None:
             self._store.verify_pages()
-            self._store.is_verified = True
+            self._store.is_verified = self.is_verified = True
 
     def crashes(self) -> int:
         """Returns the number of crashes by a fatal signal since the last `forget_crashes`."""
@@ -462,16 +462,7 @@ class MemberFiles:
         SnapshotCorruptError or another StorageError, and then leaves no file."""
         path = self.snapshot_dir / snapshot.snapshot_name(index, term)
         snapshot.extract_to(self.disk, path, self._next_store)
-        self._is_next_store_synced = True
-        self._verify_next_store(path, stop)
-
-    def adopt_received_store(self, path: Path, stop: Callable[[], bool]) -> None:
-        """Like `extract_store`, for the store that was extracted while this snapshot arrived."""
-        self.disk.rename(self.received_store, self._next_store)
-        self._is_next_store_synced = False
-        self._verify_next_store(path, stop)
-
-    def _verify_next_store(self, path: Path, stop: Callable[[], bool] | None) -> None:
+        self._is_next_store_received = False
         try:
             self._host.verify_content(self._next_store, stop)
         except StoreCorruptError as error:
@@ -485,10 +476,21 @@ class MemberFiles:
             self.drop_next_store()
             raise
 
+    def adopt_received_store(self) -> None:
+        """Like `extract_store`, for the store that was extracted while its snapshot arrived.
+
+        The sender has verified the content, and the snapshot's checksums show that it is the same.
+        """
+        try:
+            self.disk.rename(self.received_store, self._next_store)
+        finally:
+            self.disk.unlink(self.received_store)
+        self._is_next_store_received = True
+
     def drop_next_store(self) -> None:
         """Removes the file that was prepared for `take_next_store`."""
         self.disk.unlink(self._next_store)
-        self._is_next_store_synced = True
+        self._is_next_store_received = False
 
     def copy_store(self, stop: Callable[[], bool] = lambda: False, repack: bool = False) -> None:
         """Makes a compact copy of the store for `take_next_store`, as of the last commit."""
@@ -532,9 +534,11 @@ class MemberFiles:
         self.close_store()
         disk_point("swap.before_rename", self._layout.store)
         self.disk.unlink(self._lock_of(self._layout.store))
-        if not self._is_next_store_synced:
-            # Its snapshot is durable, so it need not be. ext4 would write it back during a rename
-            # that replaces a file, and removing a large file first would leave no store for long.
+        if self._is_next_store_received:
+            self.is_verified = False
+            # It is not synced, because its snapshot is durable. ext4 would write it back during a
+            # rename that replaces a file, and removing a large file first would leave no store for
+            # long.
             self.thaw_store()
             if self.disk.exists(self._layout.store):
                 self.disk.rename(self._layout.store, self._layout.replaced_store)
@@ -638,12 +642,13 @@ class MemberFiles:
             stop=stop or (lambda: False),
             check=check,
         )
+        self.store.is_verified = self.is_verified = True
         return _snapshot_file(path)
 
     def stream_backup(self, time_marks: bytes = b"") -> SnapshotStream:
         """Opens a backup stream of the last commit."""
         exported = ExportedStore(self._layout.store, self._clear_stale_readers, time_marks)
-        return self._verified(SnapshotStream(exported))
+        return self._verified(SnapshotStream(exported), unread=[KEYS])
 
     def stream_snapshot(self, cluster_id: int) -> LiveSnapshot:
         """Opens a stream of a snapshot of the last commit."""
@@ -654,10 +659,10 @@ class MemberFiles:
         )
         return self._verified(LiveSnapshot(image))
 
-    def _verified[T: SnapshotStream](self, stream: T) -> T:
+    def _verified[T: SnapshotStream](self, stream: T, unread: Sequence[str] = ()) -> T:
         """Returns a subprocess's stream, unless the store that it has opened is outdated."""
         try:
-            self.store.verify_pages()
+            self.store.verify_pages(unread)
         except BaseException:
             stream.close()
             raise

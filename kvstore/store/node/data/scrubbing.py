@@ -129,7 +129,6 @@ class Scrubber:
             if runtime.snapshots.is_held():
                 raise
             await runtime.snapshots.make()
-        files.is_verified = True
 
     async def _verify_log(self) -> None:
         runtime = self._runtime

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -22,10 +21,6 @@ from raft.node import Persist
 from raft.types import SnapshotMeta
 
 _LOG = logging.getLogger(__name__)
-
-
-type _Prepare = Callable[[Callable[[], bool]], None]
-"""Writes and verifies the next store in the copy thread, until its argument returns True."""
 
 
 class _Runtime(StorageContext, Protocol):
@@ -102,7 +97,7 @@ class SnapshotInstaller:
             return
         try:
             if self._extracts:
-                await self.prepare_store(meta, partial(files.adopt_received_store, path))
+                await self._adopt_store(meta)
             else:
                 file = SnapshotFile(meta.index, meta.term, path)
                 await copies.run(lambda: files.verify_snapshot(file, lambda: self._swaps.closed))
@@ -137,26 +132,19 @@ class SnapshotInstaller:
         if all(path != file.path for file in self._snapshots.retained):
             self._files.discard(path)
 
-    async def prepare_store(self, meta: SnapshotMeta, prepare: _Prepare) -> None:
-        """Prepares the store of a received snapshot before the snapshot is passed to Raft.
-
-        Verifying it can take minutes. Raft persists nothing while it installs a snapshot, so doing
-        it then would keep this member from voting. Raises StorageError, leaving the state
-        unchanged.
-        """
-        async with self._swaps.lock:
-            if not self._swaps.closed:
-                await self._prepare_store(meta, prepare)
-
-    async def _prepare_store(self, meta: SnapshotMeta, prepare: _Prepare) -> None:
+    async def _adopt_store(self, meta: SnapshotMeta) -> None:
+        """Makes the extracted store the next one. Raises StorageError."""
         runtime = self._runtime
-        self._swaps.prepared = None
-        runtime.snapshots.hold_copies()
-        try:
-            await runtime.copies.run(lambda: prepare(lambda: self._swaps.closed))
-        finally:
-            runtime.snapshots.allow_copies()
-        self._swaps.prepared = meta
+        async with self._swaps.lock:
+            if self._swaps.closed:
+                return
+            self._swaps.prepared = None
+            runtime.snapshots.hold_copies()  # A copy of the old store would occupy the thread.
+            try:
+                await runtime.copies.run(self._files.adopt_received_store)
+            finally:
+                runtime.snapshots.allow_copies()
+            self._swaps.prepared = meta
 
     def _discard_prepared(self) -> None:
         """Discards the prepared store, unless Raft is waiting to install its snapshot."""

@@ -1,7 +1,7 @@
 """The subprocess that copies the live store for a follower (see `process_image`).
 
-LMDB writes the image while another thread verifies the store. The member frames the image as a
-snapshot file, so the follower receives the same bytes as if it were sent one.
+One thread writes the image while another verifies the store. The member frames the image as a
+snapshot file, so the follower need not know that it is not sent one.
 """
 
 from __future__ import annotations
@@ -10,8 +10,10 @@ import json
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from threading import Thread
+from typing import Final
 
 from kvstore.store.statemachine.membership import conf_state
 from kvstore.store.statemachine.meta import load_state
@@ -22,6 +24,9 @@ from kvstore.store.storage.process_image import ProcessImage, announce, fail, pr
 from kvstore.store.storage.snapshot import SnapshotHeader, encode_header, parse_header
 from kvstore.store.storage.snapshot_stream import FramedImage
 from kvstore.store.storage.store import EngineInfo, ReadTxn
+
+_WHOLE_FILE_RATIO_MAX: Final = 1.125
+"""A file with few free pages is sent as it is, because that is faster than leaving them out."""
 
 
 def describe(txn: ReadTxn, cluster_id: int, engine: EngineInfo) -> SnapshotHeader:
@@ -45,23 +50,33 @@ def start_snapshot(
 
 def _write_image(path: Path, request: bytes) -> None:
     cluster_id, verified = json.loads(request)
-    with closing(LmdbStore(path, TABLES, read_only=True)) as store, closing(store.read()) as txn:
+    with closing(LmdbStore(path, TABLES, read_only=True)) as store:
+        whole_file = store.begin_file_copy()
+        with closing(whole_file.txn) as txn:
+            size_bytes = store.image_bytes(txn)
+            write: Callable[[int], None] = partial(store.copy_to_descriptor, txn)
+            if whole_file.size_bytes <= size_bytes * _WHOLE_FILE_RATIO_MAX:
+                size_bytes, write = whole_file.size_bytes, whole_file.write_to
+            announce(size_bytes, encode_header(describe(txn, cluster_id, store.engine)))
+            _copy_and_verify(write, path, verified)
 
-        def copy() -> None:
-            try:
-                store.copy_to_descriptor(txn, sys.stdout.fileno())
-            except Exception as error:
-                fail(error)
 
-        header = describe(txn, cluster_id, store.engine)
-        announce(store.image_bytes(txn), encode_header(header))
-        copying = Thread(target=copy)
-        copying.start()
+def _copy_and_verify(write: Callable[[int], None], path: Path, verified: Sequence[str]) -> None:
+    """Ends the process on any error, because a transaction cannot be closed during its copy."""
+
+    def copy() -> None:
         try:
-            verify_in_full(path, TABLES, without=verified)
+            write(sys.stdout.fileno())
         except Exception as error:
-            fail(error)  # The transaction cannot be closed while it is being copied.
-        copying.join()
+            fail(error)
+
+    copying = Thread(target=copy)
+    copying.start()
+    try:
+        verify_in_full(path, TABLES, without=verified)
+    except Exception as error:
+        fail(error)
+    copying.join()
 
 
 if __name__ == "__main__":

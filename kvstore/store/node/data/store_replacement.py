@@ -176,7 +176,7 @@ class StoreSwaps:
         def replace() -> StateMachine:
             if snapshot is not None:
                 files.remove_store()
-                files.extract_store(snapshot.index, snapshot.term)
+                files.extract_store(snapshot.index, snapshot.term, stop=lambda: False)
             return StateMachine(files.take_next_store(), files.machine_config)
 
         files.begin_swap()

@@ -43,6 +43,7 @@ from kvstore.store.storage.limits import (
 from kvstore.store.storage.lmdb.checksummed import table_seed
 from kvstore.store.storage.lmdb.commit_guard import CommitGuard
 from kvstore.store.storage.lmdb.engine import engine_version, open_file, table_name
+from kvstore.store.storage.lmdb.file_copy import FileCopy
 from kvstore.store.storage.lmdb.txn import (
     Fail,
     LmdbLongTxn,
@@ -260,11 +261,12 @@ class LmdbStore:
         if self._guard is not None:
             self._guard.raise_earlier_failure()
 
-    def verify_pages(self) -> None:
+    def verify_pages(self, unread: Sequence[str] = ()) -> None:
         if self._guard is not None:
             with self._kept_open("verifying"), contextlib.closing(self.read()) as txn:
                 self._guard.verify_files()
-                self._verify_all(txn, [name for name, each in self._tables.items() if each.grows])
+                growing = [name for name, each in self._tables.items() if each.grows]
+                self._verify_all(txn, [*growing, *unread])
 
     def _verify_all(self, txn: LmdbReadTxn, skipped: Sequence[str] = ()) -> None:
         self.check_written()
@@ -338,8 +340,12 @@ class LmdbStore:
         tables = sum(map(txn.size_bytes, self._tables))
         return _META_PAGES * self._page_bytes + stat_bytes(self._env.stat()) + tables
 
+    def begin_file_copy(self) -> FileCopy:
+        """Begins a read transaction, and a copy of the file as that sees it."""
+        return FileCopy(self._env, self.read)
+
     def copy_to_descriptor(self, txn: LmdbReadTxn, fd: int) -> None:
-        """Writes that image without holding the GIL. It verifies nothing and cannot be stopped."""
+        """Writes a compacted image without the GIL. It verifies nothing and cannot be stopped."""
         try:
             self._env.copyfd(fd, compact=True, txn=txn.raw)
         except lmdb.Error as error:

@@ -164,7 +164,8 @@ def test_received_file_is_identical_to_sent_file(disk: FakeDisk) -> None:
     there = Path("/there")
     with SnapshotReceiver(disk, there, there / "store", index=5, term=3) as receiver:
         for chunk in raw_chunks(disk, path, 64):
-            receiver.write(chunk)
+            receiver.write([chunk])
+            receiver.extract([chunk])
         receiver.sync()
         received, found = receiver.finish()
     assert found == header(5)
@@ -176,13 +177,15 @@ def test_corrupt_or_unexpected_snapshot_is_not_accepted(disk: FakeDisk) -> None:
     raw = bytearray(disk.content(make(disk, 5)))
     there = Path("/there")
     with SnapshotReceiver(disk, there, there / "store", index=6, term=3) as receiver:
-        receiver.write(bytes(raw))
+        receiver.write([bytes(raw)])
+        receiver.extract([bytes(raw)])
         receiver.sync()
         with pytest.raises(SnapshotCorruptError, match="entry 5 and term 3"):
             receiver.finish()
     raw[-1] ^= 1
     with SnapshotReceiver(disk, there, there / "store", index=5, term=3) as receiver:
-        receiver.write(bytes(raw))
+        receiver.write([bytes(raw)])
+        receiver.extract([bytes(raw)])
         receiver.sync()
         with pytest.raises(SnapshotCorruptError):
             receiver.finish()

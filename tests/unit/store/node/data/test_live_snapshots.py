@@ -5,19 +5,28 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
 from kvstore.store.node.data import snapshot_sending, store_streams
+from kvstore.store.node.data.directory import MemberFiles
+from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.stream_pacing import StreamPacer
 from kvstore.store.node.limits import DELAYED_WRITE_S, THROTTLED_STREAM_BYTES_PER_S
 from kvstore.store.node.node import Node
 from kvstore.store.peers.network import TcpNetwork
+from kvstore.store.statemachine.meta import load_state
+from kvstore.store.statemachine.tables import TABLES
+from kvstore.store.storage import snapshot
 from kvstore.store.storage.errors import StorageError
+from kvstore.store.storage.lmdb.store import LmdbStore
+from kvstore.store.storage.lmdb.verification import verify_in_full
+from kvstore.store.storage.snapshot_stream import SnapshotStream
 from tests.support.event_loops import in_real_time, on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
@@ -25,6 +34,7 @@ from tests.unit.store.node.nodes import Nodes, forget_logs, get, put, running
 
 _SUBPROCESS = "a subprocess copies the store"
 _KEYS = 40
+_MARKERS = {"leaf": b"value-1-", "overflow page": b"value-39-", "index": b"k20\0\0"}
 
 
 @pytest.fixture(autouse=True)
@@ -57,6 +67,23 @@ async def catch_up(nodes: Nodes, leader: Node, name: str) -> None:
     for key in (b"k0", b"k%d" % (_KEYS - 1)):
         assert (await get(back, key)).kvs == (await get(leader, key)).kvs
     assert not runtime_of(back).opened.files.received_store.exists()
+
+
+@contextmanager
+def corrupted(files: MemberFiles, marker: bytes) -> Iterator[None]:
+    path = files.received_store.with_name("store.mdb")
+    content = path.read_bytes()
+    assert marker in content
+    with path.open("r+b") as file:
+        file.write(content.replace(marker, marker.upper()))
+    yield
+    with path.open("r+b") as file:
+        file.write(content)
+
+
+def content_of(stream: SnapshotStream) -> bytes:
+    with closing(stream):
+        return b"".join(iter(stream.read, b""))
 
 
 @pytest.mark.integration
@@ -97,36 +124,88 @@ async def test_growing_store_is_released_and_the_follower_still_catches_up(
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    "marker", [b"value-1-", b"value-39-", b"k20\0\0"], ids=["leaf", "overflow page", "index"]
+    ("kind", "place"),
+    [*product(["snapshot", "backup"], ["leaf", "overflow page"]), ("snapshot", "index")],
 )
-@pytest.mark.parametrize("kind", ["snapshot", "backup"])
 @in_real_time(_SUBPROCESS)
 async def test_stream_of_a_corrupt_store_is_never_complete(
-    tmp_path: Path, kind: str, marker: bytes
+    tmp_path: Path, kind: str, place: str
 ) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         await fill(node)
         runtime_of(node).core.applier.flush()
         files = runtime_of(node).opened.files
-        path, received = files.received_store.with_name("store.mdb"), []
-        content = path.read_bytes()
-        with path.open("r+b") as file:
-            file.write(content.replace(marker, marker.upper()))
+        received = []
 
         def read() -> None:
             stream = files.stream_snapshot(1) if kind == "snapshot" else files.stream_backup()
-            try:
+            with closing(stream):
                 received.append(-stream.size_bytes)
                 received.extend(map(len, iter(stream.read, b"")))
-            finally:
-                stream.close()
 
-        with pytest.raises(StorageError, match="checksum"):
+        with corrupted(files, _MARKERS[place]), pytest.raises(StorageError, match="checksum"):
             read()
         assert not received or sum(received) < 0
-        with path.open("r+b") as file:
-            file.write(content)
+
+
+@pytest.mark.integration
+@in_real_time(_SUBPROCESS)
+async def test_backup_does_not_depend_on_the_index(tmp_path: Path) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        await fill(node)
+        for number in range(300):  # The index's last leaf is always verified.
+            await put(node, b"later-%d" % number)
+        runtime_of(node).core.applier.flush()
+        files = runtime_of(node).opened.files
+        intact = content_of(files.stream_backup())
+        with corrupted(files, _MARKERS["index"]):
+            assert content_of(files.stream_backup()) == intact
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("has_free_pages", [False, True])
+@in_real_time(_SUBPROCESS)
+async def test_streamed_store_is_intact_and_has_few_free_pages(
+    tmp_path: Path, has_free_pages: bool
+) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        runtime, files = runtime_of(node), runtime_of(node).opened.files
+        await fill(node)
+        with closing(files.store.read()):  # Meanwhile, no page is reused.
+            for _ in range(100 * has_free_pages):
+                await put(node, b"k0")
+                runtime.core.applier.flush()
+        runtime.core.applier.flush()
+        total_bytes, in_use_bytes = files.store_sizes()
+        assert (total_bytes > 1.2 * in_use_bytes) == has_free_pages
+        stream = files.stream_snapshot(1)
+        for _ in range(50):  # These commits must not change the copy.
+            await put(node, b"k1")
+            runtime.core.applier.flush()
+        sent, image = tmp_path / "sent", tmp_path / "image"
+        sent.write_bytes(content_of(stream))
+        header = snapshot.extract_to(files.disk, sent, image)
+        verify_in_full(image, TABLES)
+        assert image.stat().st_size == (in_use_bytes if has_free_pages else total_bytes)
+        with closing(LmdbStore(image, TABLES)) as store, closing(store.read()) as txn:
+            assert load_state(txn).applied_index == header.index
+
+
+@pytest.mark.integration
+@in_real_time(_SUBPROCESS)
+async def test_follower_verifies_the_received_store_after_it_has_begun_to_serve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with one_behind(tmp_path) as (nodes, leader, name):
+        with monkeypatch.context() as patch:
+            patch.setattr(Snapshots, "due", lambda _snapshots: False)
+            await catch_up(nodes, leader, name)
+            files = runtime_of(nodes.by_name[name]).opened.files
+            assert (files.is_verified, files.store.is_verified) == (False, False)
+        await until_async(lambda: files.is_verified and files.store.is_verified)
 
 
 @pytest.mark.parametrize(

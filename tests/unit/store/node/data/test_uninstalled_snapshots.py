@@ -13,6 +13,7 @@ from kvstore.store.node.data.free_space import DiskMonitor
 from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES, MIN_FREE_DISK_BYTES
 from kvstore.store.node.peer_rpc import DISK_SHORT
 from kvstore.store.peers.network import TcpNetwork
+from kvstore.store.storage import snapshot
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.limits import SEGMENT_BYTES
@@ -210,23 +211,23 @@ async def test_a_fenced_member_removes_the_file_despite_a_higher_term_or_rare_he
 
 
 @on_loop
-async def test_a_store_that_cannot_be_verified_is_removed(
+async def test_a_received_store_that_cannot_be_adopted_is_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path, "a", "b", "c", network=TcpNetwork()) as nodes:
         leader, follower = await fall_behind(nodes)
         files, failed = runtime_of(follower).opened.files, []
-        verify = files._host.verify_content
+        rename = OsDisk.rename
 
-        def fail_once(path, *arguments):
-            if path == files._next_store and not failed:
-                failed.append(path)
-                raise DiskError("reading", path, "input/output error")
-            verify(path, *arguments)
+        def fail_once(disk, source, target):
+            if source == files.received_store and not failed:
+                failed.append(source)
+                raise DiskError("renaming", source, "input/output error")
+            rename(disk, source, target)
 
-        monkeypatch.setattr(files._host, "verify_content", fail_once)
+        monkeypatch.setattr(OsDisk, "rename", fail_once)
         await until_async(lambda: failed)
-        await until_async(lambda: not files._next_store.exists(), timeout_s=0.1)
+        await until_async(lambda: not files.received_store.exists(), timeout_s=0.1)
         await until_async(lambda: follower.revision == leader.revision, timeout_s=30)
 
 
@@ -304,10 +305,9 @@ async def test_a_prepared_store_is_removed_after_the_log_has_passed_its_snapshot
         leader = await nodes.leader()
         runtime = runtime_of(next(node for node in nodes.by_name.values() if node is not leader))
         files = runtime.opened.files
-        meta = files.snapshot_meta(files.snapshots()[0])
-        await runtime.installer.prepare_store(
-            meta, lambda stop: files.extract_store(meta.index, meta.term, stop)
-        )
+        file = files.snapshots()[0]
+        snapshot.extract_to(files.disk, file.path, files.received_store)
+        await runtime.installer._adopt_store(files.snapshot_meta(file))
         assert files._next_store.exists()
 
         def free_bytes(_disk, path):

@@ -142,6 +142,7 @@ def test_only_an_unreadable_page_is_corrupt(tmp_path: Path) -> None:
         PageVerifier(failing(errno.ENOMEM), NAMES).run()
 
 
+@pytest.mark.patches
 def test_a_large_store_is_parsed_only_where_it_has_changed(tmp_path, monkeypatch) -> None:
     path, parsed, parse = tmp_path / "store.mdb", [], PageVerifier._leaf
     with closing(create(path, 0)) as store:
