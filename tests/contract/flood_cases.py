@@ -338,8 +338,7 @@ def leave_watchers(c: FloodClient) -> int:
 def leave_streams(c: FloodClient) -> int:
     """Each stream has large headers."""
     name = "Lease/LeaseKeepAlive" if c.number % 2 else "Registry/HeartbeatStream"
-    calls = [c.stream(name, [request_of(name)], header=each) for each in _names(c, 7000)]
-    return min(total(islice(call, 1)) for call in calls)
+    return c.open_streams(name, _names(c, 7000))
 
 
 @flood("grpc Election/Observe", on=values, expected=SOME_REJECTED)

@@ -8,12 +8,14 @@ import threading
 import urllib.request
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
-from itertools import batched, chain
+from itertools import batched, chain, count
 from typing import Any, Final, NamedTuple
+from urllib.parse import unquote
 
 import grpc
 from google.protobuf.json_format import MessageToJson
 
+from kvstore.frontends.grpc.http2 import frames
 from kvstore.frontends.grpc.service import message_types
 from tests.contract.declarations import GRPC, HTTP
 from tests.contract.members import Member
@@ -22,6 +24,7 @@ from tests.contract.operations import JSON_PATHS, RPC_PATHS
 from tests.support.time_limits import within_s
 from tests.support.zookeeper import frames as zk
 from tests.support.zookeeper.raw import RawZooKeeper
+from tests.unit.frontends.grpc.http2.raw import Raw, frame, message, request_headers
 
 TIMEOUT_S: Final = within_s(300)
 VALUE_BYTES: Final = 100_000
@@ -91,19 +94,36 @@ class FloodClient:
         call = self.channel.unary_stream(RPC_PATHS[name], None, len)
         return total(call(request.SerializeToString(), timeout=TIMEOUT_S))
 
-    def stream(
-        self, name: str, requests: Iterable[Any], decode: Any = len, header: str = ""
-    ) -> Any:
+    def stream(self, name: str, requests: Iterable[Any], decode: Any = len) -> Any:
         """Opens a stream that stays open after its requests, and returns its responses."""
         done = threading.Event()
         payloads = (each.SerializeToString() for each in requests)
         rest = iter(lambda: done.wait() and None, None)
-        call = self.channel.stream_stream(RPC_PATHS[name], None, decode)(
-            chain(payloads, rest), metadata=[("padding", header)]
-        )
+        call = self.channel.stream_stream(RPC_PATHS[name], None, decode)(chain(payloads, rest))
         self._stack.callback(done.set)
         self._stack.callback(call.cancel)
         return call
+
+    def open_streams(self, name: str, headers: Iterable[str]) -> int:
+        """Leaves a stream with an empty request open for each header value, until one is rejected.
+
+        It uses a raw connection, because gRPC's client starts a thread for each stream.
+        """
+        raw = self._stack.enter_context(Raw(f"127.0.0.1:{self.member.ports[GRPC]}", (), TIMEOUT_S))
+        raw.window_update(0, 2**30)
+        for stream_id, header in zip(count(1, 2), headers):
+            fields = request_headers("", ("padding", header), path=RPC_PATHS[name])
+            block = raw.encoder.encode(fields, huffman=False)
+            raw.send(
+                frame(frames.HEADERS, frames.END_HEADERS, stream_id, block),
+                frame(frames.DATA, 0, stream_id, message(b"")),
+            )
+            while (received := raw.next(frames.WINDOW_UPDATE, frames.PING))[0] != frames.DATA:
+                assert received[0] == frames.HEADERS, received
+                if reason := dict(raw.decoder.decode(received[3])).get("grpc-message"):
+                    assert any(each in unquote(reason) for each in _REASONS), reason
+                    return REJECTED
+        return 0
 
     def start(self, name: str, payload: bytes) -> Any:
         """Starts a call with one request, and returns its responses."""
