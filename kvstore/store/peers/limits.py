@@ -92,8 +92,8 @@ PING_TIMEOUT_MAX_S: Final = 15.0
 """The ping timeout even if other data arrives. After a corrupted length prefix, the receiver would
 treat all further data as part of one frame."""
 
-CHUNK_BYTES: Final = 1024**2
-"""The chunk size of snapshot transfers."""
+CHUNK_BYTES: Final = 256 * 1024
+"""The chunk size of snapshot transfers. Members of version 1.1 reject larger chunks."""
 
 CHUNKS_UNWRITTEN_BYTES_MAX: Final = 16 * 1024**2
 """The size of received chunks waiting for the disk above which reading is paused."""

@@ -12,9 +12,11 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.peers import snapshot_transfer, wire
+from kvstore.store.peers.limits import HANDSHAKE_BYTES_MAX
 from kvstore.store.peers.wire import FrameKind
 from kvstore.store.statemachine import Member
 from kvstore.store.storage.disk import OsDisk
+from kvstore.store.storage.limits import STREAM_BLOCK_BYTES
 from kvstore.store.storage.snapshot import image
 from raft.messages import to_wire
 from tests.support.event_loops import on_loop
@@ -334,3 +336,18 @@ async def test_stop_cancels_transfers_rpcs_and_connection_attempts(tmp_path: Pat
     assert files(two) == []
     others = asyncio.all_tasks() - before
     assert not [task for task in others if not task.done()]
+
+
+@pytest.mark.integration
+@on_loop
+async def test_member_of_version_1_1_accepts_every_chunk(tmp_path: Path) -> None:
+    """That version closes the connection if a frame is larger."""
+    frame_bytes_max = 256 * 1024 + HANDSHAKE_BYTES_MAX
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
+        path = snapshot_file(tmp_path / "out", 10 * 1024**2)
+        content = FileContent(path, block_bytes=STREAM_BLOCK_BYTES)
+        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), content))
+        while (reception := two.peers._reception) is None:  # noqa: ASYNC110 - there is no event
+            await asyncio.sleep(0)
+        reception._connection.set_frame_limit(frame_bytes_max)
+        assert await sending is True
