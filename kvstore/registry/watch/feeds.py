@@ -176,8 +176,8 @@ class Subscriber:
             resumed, self.resumed = self.resumed, None
             return resumed
         if self.needs_snapshot or self.position < feed.oldest:
+            feed.flush()  # If this restarts the feed, the subscriber must not count as current.
             self.needs_snapshot = False
-            feed.flush()
             snapshot = feed.snapshot()
             self.position = feed.end
             self.expect_ack(snapshot)
@@ -191,7 +191,7 @@ class Subscriber:
             self.progress_due = False
             feed.flush()
             # Do not report progress past changes that are committed but not yet sent.
-            return feed.progress() if self.position == feed.end else self._take()
+            return feed.progress() if self.is_current else self._take()
         return None
 
     @property

@@ -16,7 +16,7 @@ from kvstore.registry.watch.feeds import Batch, Subscriber
 from tests.support.event_loops import on_loop
 from tests.support.memory import limit_share
 from tests.unit.registry.cluster import PAYMENT, registry_cluster
-from tests.unit.registry.watch.test_watching import quiet, single, slow, subscribe
+from tests.unit.registry.watch.test_watching import batch, events, quiet, single, slow, subscribe
 
 INSTANCES = 100
 LIMIT_BYTES = 100_000
@@ -75,3 +75,37 @@ async def test_without_room_only_watches_with_an_existing_selection_start(
             await subscribe(service, PAYMENT, Selection(prefer_zone="other"))
         second, _ = await subscribe(service)
         assert service.watching.feeds() == [first.feed] == [second.feed]
+
+
+@on_loop
+async def test_resumed_watch_gets_its_removals_if_its_snapshot_makes_the_feed_start_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with registry_cluster(tmp_path, "a") as cluster:
+        service, selection = single(cluster), Selection(prefer_zone="a", only_preferred=True)
+        for number in range(INSTANCES):
+            await service.register(slow(number))
+        names = [InstanceName(*PAYMENT, f"payment-{number}") for number in range(INSTANCES)]
+        for name in names[2:]:
+            await service.override(name, Status.DRAINING)
+        after = service.catalog.revision
+        await service.deregister(names[0])
+        other, _ = await subscribe(service, PAYMENT, selection)
+        resumed = await service.watching.subscribe(PAYMENT, selection, after_revision=after)
+        limit_share(monkeypatch, MEMORY.events, 0)
+        other.feed._scheduled = True  # The changes stay pending until the snapshot is taken.
+        for name in names[2:]:
+            await service.report(name, Status.DEGRADED)
+        assert events(await batch(resumed)) == [("deregistered", "payment-0", True)]
+        assert await quiet(resumed)
+
+
+@on_loop
+async def test_no_progress_is_reported_past_a_snapshot_that_is_due(tmp_path: Path) -> None:
+    async with registry_cluster(tmp_path, "a") as cluster:
+        subscriber, _ = await subscribe(single(cluster))
+        subscriber.progress_due = True
+        subscriber.feed._on_catalog_change(None)  # The catalog was reloaded.
+        message = await subscriber.next()
+        assert isinstance(message, Batch)
+        assert message.is_snapshot
