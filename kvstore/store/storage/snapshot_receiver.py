@@ -1,8 +1,8 @@
 """Writes a snapshot that arrives from another member, and extracts its store at the same time.
 
 One thread writes and syncs the file, while a second one verifies the checksums of the same bytes
-and writes the image. The file is not read back: the member takes a snapshot of its own right after
-the installation, and the sender still has the data.
+and writes the image. The file is not read back: the sender still has the data, and the member
+verifies the file before it sends it or rebuilds its store from it.
 """
 
 from __future__ import annotations
