@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import http.client
 import json
+import select
+import socket
 import threading
 import urllib.request
 from collections.abc import Iterable, Iterator
@@ -35,6 +37,7 @@ _CHANNEL_OPTIONS: Final = (
     ("grpc.max_receive_message_length", -1),
     ("grpc.use_local_subchannel_pool", 1),
 )
+_PING_MS: Final = 5000
 _REASONS: Final = ("too many", "too large", "too expensive")
 
 
@@ -157,23 +160,38 @@ class FloodClient:
         """ZooKeeper has no error for overload, so a member closes the connection."""
         session = self._stack.enter_context(RawZooKeeper(self.member.ports[ZOOKEEPER]))
         session.socket.settimeout(TIMEOUT_S)
-        size = 0
         try:
-            with session.socket.makefile("rb") as replies:
-                for request in requests:
-                    session.socket.sendall(zk.frame(request))
-                    if not (reply := replies.read(int.from_bytes(replies.read(4)))):
-                        return REJECTED
-                    size += len(reply)
+            return sum(_zookeeper_reply_bytes(session.socket, request) for request in requests)
         except ConnectionError:
             return REJECTED
-        return size
 
     def put_all(self, keys: Iterable[bytes], value: bytes = b"", lease: int = 0) -> None:
         """Stores keys of up to VALUE_BYTES with their value."""
         for some in batched(keys, 8, strict=False):
             puts = [{"request_put": {"key": key, "value": value, "lease": lease}} for key in some]
             self.member.rpc(RPC_PATHS["KV/Txn"], success=puts)
+
+
+def _zookeeper_reply_bytes(connection: socket.socket, request: bytes) -> int:
+    """Sends a request, and pings until its reply arrives, or the session would expire."""
+    connection.sendall(zk.frame(request))
+    selector = select.poll()
+    selector.register(connection, select.POLLIN)
+    while True:
+        while not selector.poll(_PING_MS):
+            connection.sendall(zk.frame(zk.PING, zk.PING_XID))
+        reply = _receive(connection, int.from_bytes(_receive(connection, 4)))
+        if int.from_bytes(reply[:4], signed=True) != zk.PING_XID:
+            return len(reply)
+
+
+def _receive(connection: socket.socket, size: int) -> bytearray:
+    data = bytearray()
+    while len(data) < size:
+        if not (chunk := connection.recv(min(size - len(data), 2**20))):
+            raise ConnectionResetError("the member closed the connection")
+        data += chunk
+    return data
 
 
 def total(sizes: Iterator[int]) -> int:
