@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -36,6 +37,7 @@ SERVED, SOME_REJECTED, ANY = "served", "some rejected", "any"
 LEASE = 1
 WIDE = {"service": "wide"}
 LONG_NAME_BYTES = 10_000
+MAX_VALUE_BYTES = 1_000_000
 
 
 class Flood(NamedTuple):
@@ -96,6 +98,10 @@ def long_keys(c: FloodClient) -> None:
     c.put_all(
         [(b"long/%05d" % at).ljust(LONG_NAME_BYTES, b"k") for at in range(count)], lease=LEASE
     )
+
+
+def large_leader(c: FloodClient) -> None:
+    c.member.rpc(RPC_PATHS["KV/Put"], key=b"large/leader", value=bytes(MAX_VALUE_BYTES))
 
 
 def leases(c: FloodClient) -> None:
@@ -347,6 +353,30 @@ def leave_observers(c: FloodClient) -> int:
     request = request_of("Election/Observe", name=b"values").SerializeToString()
     padded = [request + bytes_field(15, each.encode()) for each in _names(c, 100_000)]
     return min(total(islice(c.start("Election/Observe", each), 1)) for each in padded)
+
+
+def _calls_to_exhaust(c: FloodClient) -> int:
+    """Returns enough calls per client to exhaust the memory if each of them kept a large value."""
+    return c.size.growth_bytes // c.size.clients // MAX_VALUE_BYTES + 1
+
+
+@flood("grpc Election/Observe", on=large_leader)
+def observe_large_value(c: FloodClient) -> int:
+    request = request_of("Election/Observe", name=b"large").SerializeToString()
+    calls = (c.start("Election/Observe", request) for _ in range(_calls_to_exhaust(c)))
+    return min(total(islice(call, 1)) for call in calls)
+
+
+@flood("grpc Lock/Lock", on=large_leader)
+def wait_behind_large_value(c: FloodClient) -> int:
+    for _ in range(_calls_to_exhaust(c)):
+        lease = c.member.rpc(RPC_PATHS["Lease/LeaseGrant"], TTL=600).ID
+        c.start(
+            "Lock/Lock", request_of("Lock/Lock", name=b"large", lease=lease).SerializeToString()
+        )
+        read = partial(c.member.rpc, RPC_PATHS["KV/Range"], key=b"large/%x" % lease)
+        until(lambda read=read: read().count, "the waiter is queued", TIMEOUT_S)
+    return 0
 
 
 @flood("grpc Lock/Lock", "grpc Election/Campaign", expected=SOME_REJECTED)

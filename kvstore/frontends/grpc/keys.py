@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator
 
 from google.protobuf.message import Message
 
@@ -199,16 +199,22 @@ class AsyncKV:
                 if checked_state is not users.state:
                     checked_state = users.state
                     users.permit_watch(self._call.principal, key, range_end)
-                for message in messages:
-                    response = rpc_pb2.WatchResponse.FromString(message)
-                    if response.canceled:
-                        raise COMPACTED if response.compact_revision else CANCELED
-                    for event in response.events:
-                        yield response.header, event
+                for item in _events_of(messages):
+                    yield item
+                    del item  # An idle watch must not retain a value.
                 if not messages:
                     await woken.wait()
         finally:
             stream.close()
+
+
+def _events_of(messages: Iterable[bytes]) -> Iterator[tuple[rpc_pb2.ResponseHeader, kv_pb2.Event]]:
+    for message in messages:
+        response = rpc_pb2.WatchResponse.FromString(message)
+        if response.canceled:
+            raise COMPACTED if response.compact_revision else CANCELED
+        for event in response.events:
+            yield response.header, event
 
 
 async def _retry_undo(node: Node, payload: bytes) -> None:

@@ -82,6 +82,7 @@ async def until_lost[T](
                 message = await anext(messages)
             waiting = None
             yield message
+            del message  # An idle stream must not retain it.
     except StopAsyncIteration:
         return
     except TimeoutError:

@@ -84,7 +84,9 @@ class GrpcService:
     def _start_stream(
         self, kind: type[Message], method: Callable[..., AsyncIterator[bytes]], call: Call
     ) -> AsyncIterator[bytes]:
-        return method(self, parse_streamed(kind, call.payload), call)
+        request = parse_streamed(kind, call.payload)
+        call.payload = b""  # The account covers one copy.
+        return method(self, request, call)
 
     async def _run_unary(self, kind: type[Message], handler: RpcHandler, call: Call) -> bytes:
         if len(call.payload) > SMALL_REQUEST_BYTES and kind.__name__ in self.small_requests:

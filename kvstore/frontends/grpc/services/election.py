@@ -72,7 +72,8 @@ class ElectionService(GrpcService):
                 leaders = _leader_values(store, request.name + b"/")
                 async with aclosing(until_lost(leaders, monitor)) as values:
                     async for response in values:
-                        yield serialize(response)
+                        yield response
+                        del response  # An idle stream must not retain a value.
             except EtcdError as error:
                 if error != COMPACTED:
                     raise
@@ -94,21 +95,29 @@ def _leader_key(request: pb.ProclaimRequest | pb.ResignRequest) -> pb.LeaderKey:
     return request.leader
 
 
-async def _leader_values(store: AsyncKV, prefix: bytes) -> AsyncGenerator[pb.LeaderResponse]:
+async def _leader_values(store: AsyncKV, prefix: bytes) -> AsyncGenerator[bytes]:
     """Yields one leader's values until its key is deleted. Waits for a leader if there is none."""
-    response = await store.range(queue.oldest(prefix))
-    if response.kvs:
-        header, leader = response.header, response.kvs[0]
-        last_revision = header.revision
-    else:
-        header, leader = await _first_put(store, prefix, response.header.revision + 1)
-        last_revision = leader.mod_revision
-    yield pb.LeaderResponse(header=header, kv=leader)
-    async with aclosing(store.watch(leader.key, b"", last_revision + 1)) as events:
+    key, revision, response = await _current_leader(store, prefix)
+    yield response
+    del response
+    async with aclosing(store.watch(key, b"", revision + 1)) as events:
         async for header, event in events:
             if event.type == kv_pb2.Event.DELETE:
                 return
-            yield pb.LeaderResponse(header=header, kv=event.kv)
+            yield serialize(pb.LeaderResponse(header=header, kv=event.kv))
+            del header, event
+
+
+async def _current_leader(store: AsyncKV, prefix: bytes) -> tuple[bytes, int, bytes]:
+    """Returns the leader's key, the revision at which it was read, and the response for it."""
+    response = await store.range(queue.oldest(prefix))
+    if response.kvs:
+        header, leader = response.header, response.kvs[0]
+        revision = header.revision
+    else:
+        header, leader = await _first_put(store, prefix, response.header.revision + 1)
+        revision = leader.mod_revision
+    return leader.key, revision, serialize(pb.LeaderResponse(header=header, kv=leader))
 
 
 async def _first_put(

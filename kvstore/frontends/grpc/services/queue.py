@@ -102,7 +102,9 @@ class QueuePosition:
         def note(response: rpc_pb2.TxnResponse) -> bool:
             kvs = response.responses[-1].response_range.kvs
             if response.succeeded:
-                self.header, self.revision = response.header, created or response.header.revision
+                # A part of a message would retain all of it, and this one has the owner's value.
+                self.header.CopyFrom(response.header)
+                self.revision = created or response.header.revision
                 self._is_first = kvs[0].create_revision == self.revision
             elif not created:
                 self.revision = kvs[0].create_revision
@@ -203,15 +205,18 @@ async def wait_until_first(
         )
         if not response.kvs:
             return response.header
-        await _wait_deleted(store, response.kvs[0].key, response.header.revision, monitor)
+        predecessor, revision = response.kvs[0].key, response.header.revision
+        del response  # A waiter must not retain a value.
+        await _wait_deleted(store, predecessor, revision, monitor)
 
 
 async def _wait_deleted(store: AsyncKV, key: bytes, revision: int, monitor: LeaderMonitor) -> None:
     try:
         async with aclosing(until_lost(store.watch(key, b"", revision), monitor)) as events:
-            async for _, event in events:
+            async for header, event in events:
                 if event.type == kv_pb2.Event.DELETE:
                     return
+                del header, event
     except EtcdError as error:
         if error != COMPACTED:
             raise
