@@ -3,7 +3,8 @@
 *Periodic* snapshots allow the WAL to be truncated. One is taken when the WAL has grown by max(64
 MiB, half the database) and by at least --snapshot-count entries, which keeps the cost of copying
 small relative to writing. Large entries need not reach that count: 1 GiB is enough. While
-disk space is short, `disk_space` has snapshots taken earlier, and fewer of them retained.
+disk space is short, `disk_space` has snapshots taken earlier, and fewer of them retained. A backup
+or a transfer, for which someone is waiting, postpones a periodic snapshot by up to a minute.
 
 A *follower* that is sent a file (see `snapshot_sending`) gets the newest one and the entries after
 it. If there are many such entries, a new snapshot is taken for it without I/O throttling, because
@@ -31,12 +32,14 @@ from kvstore.store.node.data.directory import SnapshotFile
 from kvstore.store.node.data.disk_account import Reservation
 from kvstore.store.node.data.disk_space import DiskSpace
 from kvstore.store.node.data.interfaces import StorageContext
+from kvstore.store.node.data.store_streams import StoreStreams
 from kvstore.store.node.limits import (
     APPLY_BATCH_BYTES,
     LOG_BEHIND_SNAPSHOT_BYTES,
     SNAPSHOT_CHECK_S,
     SNAPSHOT_FILES_RETAINED,
     SNAPSHOT_MAX_WAL_BYTES,
+    SNAPSHOT_POSTPONEMENT_S,
     SNAPSHOT_RETRY_S,
 )
 from kvstore.store.storage.errors import (
@@ -53,6 +56,7 @@ class _Runtime(StorageContext, Protocol):
     """The part of `MemberRuntime` that snapshots use."""
 
     space: DiskSpace
+    streams: StoreStreams
 
 
 class Snapshots:
@@ -70,6 +74,7 @@ class Snapshots:
         self._periodic: asyncio.Task[None] | None = None
         self._periodic_index = 0
         """The applied index when the last periodic snapshot began, or 0 if it was canceled."""
+        self._due_since: float | None = None
         self.retained: list[SnapshotFile] = []
         """The snapshots from which this member may have to recover."""
         self.latest: SnapshotFile | None = None
@@ -113,12 +118,8 @@ class Snapshots:
                 if clock() < retry_at and not self._files.is_frozen:
                     continue
                 # A snapshot in progress may make this one unnecessary, so do not queue behind it.
-                if not self._create_lock.locked() and self.due():
-                    self._periodic_index = self._runtime.core.applier.applied_index
-                    await self.make(
-                        essential=self.latest is None,
-                        stop=lambda: self.is_held() or not self._periodic_index,
-                    )
+                if not self._create_lock.locked():
+                    await self._make_if_due()
             except CopyCanceledError:
                 continue
             except NoSpaceError as error:
@@ -134,6 +135,27 @@ class Snapshots:
             except Exception:
                 # Keep trying, or the WAL would fill the disk.
                 _LOG.exception("cannot create a snapshot; retrying")
+
+    async def _make_if_due(self) -> None:
+        core = self._runtime.core
+        if self.due():
+            if self._due_since is None:
+                self._due_since = core.clock()
+            postponed_until = self._due_since + SNAPSHOT_POSTPONEMENT_S
+            if self.latest is None or self._runtime.space.account.is_tight:
+                postponed_until = self._due_since
+
+            def is_postponed() -> bool:
+                return self._runtime.streams.is_active and core.clock() < postponed_until
+
+            if is_postponed():
+                return
+            self._periodic_index = core.applier.applied_index
+            await self.make(
+                essential=self.latest is None,
+                stop=lambda: self.is_held() or not self._periodic_index or is_postponed(),
+            )
+        self._due_since = None
 
     def due(self) -> bool:
         """Returns whether a periodic snapshot is due."""

@@ -46,6 +46,11 @@ class StoreStreams:
         self._streams: dict[SnapshotStream, Worker] = {}
         self._opening = TaskSet()
 
+    @property
+    def is_active(self) -> bool:
+        """Whether any stream is in progress. Usable from any thread."""
+        return bool(self._opening) or bool(self._streams)
+
     @asynccontextmanager
     async def open[S: SnapshotStream](self, start: Callable[[], S]) -> AsyncIterator[OpenStream[S]]:
         """Calls `start` in a new thread, and closes the stream on exit. Raises StorageError.

@@ -6,14 +6,14 @@ import asyncio
 import logging
 import os
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
 from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from kvstore.store.node.data import snapshot_sending, store_streams
+from kvstore.store.node.data import snapshot_sending, snapshots, store_streams
 from kvstore.store.node.data.directory import MemberFiles
 from kvstore.store.node.data.snapshots import Snapshots
 from kvstore.store.node.data.stream_pacing import StreamPacer
@@ -206,6 +206,35 @@ async def test_follower_verifies_the_received_store_after_it_has_begun_to_serve(
             files = runtime_of(nodes.by_name[name]).opened.files
             assert (files.is_verified, files.store.is_verified) == (False, False)
         await until_async(lambda: files.is_verified and files.store.is_verified)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("ends_by", ["the stream's end", "the time limit"])
+@in_real_time(_SUBPROCESS)
+async def test_stream_postpones_a_periodic_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ends_by: str
+) -> None:
+    monkeypatch.setattr(snapshots, "SNAPSHOT_CHECK_S", 0.01)
+    async with running(tmp_path, "a") as nodes, AsyncExitStack() as stack:
+        node = nodes.by_name["a"]
+        runtime = runtime_of(node)
+        await until_async(lambda: not runtime.snapshots.due())
+        await stack.enter_async_context(runtime.streams.open(runtime.opened.files.stream_backup))
+        before, checks = runtime.snapshots.latest, []
+        await put(node, b"k")
+
+        def due() -> bool:
+            checks.append(True)
+            return runtime.snapshots.latest == before
+
+        monkeypatch.setattr(runtime.snapshots, "due", due)
+        await until_async(lambda: len(checks) > 5)
+        assert runtime.snapshots.latest == before
+        if ends_by == "the time limit":
+            monkeypatch.setattr(snapshots, "SNAPSHOT_POSTPONEMENT_S", 0)
+        else:
+            await stack.aclose()
+        await until_async(lambda: runtime.snapshots.latest != before)
 
 
 @pytest.mark.parametrize(
