@@ -95,8 +95,8 @@ treat all further data as part of one frame."""
 CHUNK_BYTES: Final = 256 * 1024
 """The chunk size of snapshot transfers. Members of version 1.1 reject larger chunks."""
 
-CHUNKS_UNWRITTEN_BYTES_MAX: Final = 16 * 1024**2
-"""The size of received chunks waiting for the disk above which reading is paused."""
+CHUNKS_QUEUED_BYTES_MAX: Final = 8 * 1024**2
+"""The size of received chunks above which reading pauses until earlier ones have been written."""
 
 SNAPSHOT_IDLE_S: Final = 15.0
 """The idle timeout of a snapshot transfer."""

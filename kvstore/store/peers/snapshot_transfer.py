@@ -27,12 +27,20 @@ from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.dialer import Dialer, OutboundConnection
 from kvstore.store.peers.limits import (
     CHUNK_BYTES,
-    CHUNKS_UNWRITTEN_BYTES_MAX,
+    CHUNKS_QUEUED_BYTES_MAX,
     SNAPSHOT_IDLE_S,
     SNAPSHOT_KEEPALIVE_S,
 )
 from kvstore.store.peers.window import Window
-from kvstore.store.peers.wire import FrameError, FrameKind, Hello, Purpose, check_types, frame
+from kvstore.store.peers.wire import (
+    FrameError,
+    FrameKind,
+    Hello,
+    Purpose,
+    check_types,
+    chunk_frame_start,
+    frame,
+)
 from kvstore.store.storage.disk import Disk
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.snapshot import SnapshotHeader
@@ -121,7 +129,8 @@ class _SnapshotConnection(OutboundConnection):
         start = 0
         while start < len(data) and not self.outcome.done():
             chunk = data[start : start + self.chunk_bytes]
-            self.write(frame(FrameKind.CHUNK, google_crc32c.value(chunk), chunk))
+            self.write(chunk_frame_start(chunk))
+            self.write(chunk)
             start += len(chunk)
             faults.point("transfer.chunk_sent")
             await self._wait_writable()
@@ -229,7 +238,7 @@ class SnapshotReception:
         self._message: InstallSnapshot | None = None
         self._size_bytes = self.missing_bytes = -1  # Unknown until the sender announces the size.
         self._chunks: list[bytes] = []
-        self._unwritten_bytes = 0
+        self._queued_bytes = 0
         self._arrived = asyncio.Event()
         self.task = asyncio.get_running_loop().create_task(self._receive(before))
 
@@ -284,8 +293,8 @@ class SnapshotReception:
             raise FrameError("the snapshot is longer than announced")
         self.missing_bytes -= len(chunk)
         self._chunks.append(chunk)
-        self._unwritten_bytes += len(chunk)
-        if self._unwritten_bytes > CHUNKS_UNWRITTEN_BYTES_MAX:
+        self._queued_bytes += len(chunk)
+        if self._queued_bytes > CHUNKS_QUEUED_BYTES_MAX:
             self._connection.pause_receiving(True)
 
     def abort(self, text: str) -> None:
@@ -363,14 +372,13 @@ class SnapshotReception:
             if not self._chunks:
                 await self._next()
                 continue
-            chunks, self._chunks = self._chunks, []
+            chunks, self._chunks, self._queued_bytes = self._chunks, [], 0
+            self._connection.pause_receiving(False)
             await asyncio.gather(
                 self._sink.worker.run(partial(receiver.write, chunks)),
                 self._sink.extractor.run(partial(receiver.extract, chunks)),
             )
-            self._unwritten_bytes -= sum(map(len, chunks))
             faults.point("transfer.chunk_received")
-            self._connection.pause_receiving(self._unwritten_bytes > CHUNKS_UNWRITTEN_BYTES_MAX)
 
     async def _finish(self, receiver: SnapshotReceiver) -> tuple[Path, SnapshotHeader]:
         await self._sink.worker.run(receiver.sync)

@@ -44,6 +44,7 @@ VERSION: Final = 1
 _NOT_RESTORED: Final = RestoreIdentity()
 _LENGTH_BYTES: Final = 4
 _HEAD_BYTES: Final = _LENGTH_BYTES + 4
+_MSGPACK_BIN_32: Final = b"\xc6"
 
 
 class FrameError(ValueError):
@@ -120,6 +121,16 @@ class Welcome(NamedTuple):
 def frame(kind: FrameKind, *fields: Any) -> bytes:
     """Encodes a frame. Raises FrameError if it exceeds the maximum frame size."""
     return _framed(kind, msgpack.packb((int(kind), *fields)))
+
+
+def chunk_frame_start(chunk: bytes) -> bytes:
+    """Returns the part of a CHUNK frame that precedes `chunk`, which is thus never copied."""
+    crc: int = google_crc32c.value(chunk)
+    fields: bytes = msgpack.packb((int(FrameKind.CHUNK), crc, None))
+    # The chunk's type and length replace the None, which is one byte.
+    start = fields[:-1] + _MSGPACK_BIN_32 + len(chunk).to_bytes(4, "big")
+    length = (len(start) + len(chunk)).to_bytes(_LENGTH_BYTES, "big")
+    return length + _checksum(length + start, chunk) + start
 
 
 def _framed(kind: FrameKind, packed: bytes) -> bytes:

@@ -58,6 +58,12 @@ class File(Protocol):
     def drop_cache(self) -> None:
         """Requests that the next read come from the device instead of the cache. May do nothing."""
 
+    def bypass_cache(self) -> None:
+        """Requests direct I/O, which halves the CPU time of large writes. May do nothing.
+
+        It ends at the first write that is not of whole blocks, from a `direct_io_buffer`.
+        """
+
     def close(self) -> None:
         """Closes the file without syncing it. Idempotent."""
 
@@ -150,12 +156,13 @@ def replace_file(disk: Disk, path: Path, data: bytes, size_bytes: int = 0) -> No
 class OsFile:
     """A file backed by an OS file descriptor."""
 
-    __slots__ = ("_fd", "_sync", "path")
+    __slots__ = ("_direct", "_fd", "_sync", "path")
 
     def __init__(self, path: Path, fd: int, *, sync: bool = True) -> None:
         self.path = path
         self._fd = fd
         self._sync = sync
+        self._direct = False
 
     def size(self) -> int:
         with _as_disk_error("fstat", self.path):
@@ -179,9 +186,20 @@ class OsFile:
         try:
             _write_all(self._fd, data, offset)
         except OSError as error:
-            raise DiskError.of(
-                f"writing {len(data)} bytes at byte {offset}", self.path, error
-            ) from error
+            if not self._fall_back_to_buffered(error.errno):
+                action = f"writing {len(data)} bytes at byte {offset}"
+                raise DiskError.of(action, self.path, error) from error
+            OsFile.write_at(self, offset, data)
+
+    def bypass_cache(self) -> None:
+        self._direct = _set_direct_io(self._fd, True)
+
+    def _fall_back_to_buffered(self, error_number: int | None) -> bool:
+        """Returns whether the error means that direct I/O is unsupported, and if so disables it."""
+        unsupported = self._direct and error_number == errno.EINVAL
+        if unsupported:
+            self._direct = _set_direct_io(self._fd, False)
+        return unsupported
 
     def datasync(self) -> None:
         if not self._sync:
@@ -209,14 +227,14 @@ class ThrottledFile(OsFile):
     go through the cache and are synced immediately.
     """
 
-    __slots__ = ("_blocks", "_canceled", "_direct")
+    __slots__ = ("_blocks", "_canceled")
 
     def __init__(self, path: Path, fd: int, canceled: Event, *, sync: bool = True) -> None:
         """Wraps `fd`. Reads and writes raise CopyCanceledError once `canceled` is set."""
         super().__init__(path, fd, sync=sync)
         self._canceled = canceled
         self._blocks = memoryview(b"")
-        self._direct = _set_direct_io(fd, True)
+        self.bypass_cache()
         if hasattr(os, "posix_fadvise"):
             # Otherwise the kernel may read ahead by megabytes.
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)
@@ -226,7 +244,7 @@ class ThrottledFile(OsFile):
         needed = skipped + size_bytes
         aligned = needed + -needed % mmap.PAGESIZE
         if aligned > len(self._blocks):
-            self._blocks = memoryview(mmap.mmap(-1, aligned))
+            self._blocks = direct_io_buffer(aligned)
         filled, count = 0, 1
         while count and filled < needed:
             blocks = self._blocks[filled : min(filled + THROTTLED_READ_BYTES, aligned)]
@@ -251,24 +269,9 @@ class ThrottledFile(OsFile):
     def write_at(self, offset: int, data: bytes | memoryview) -> None:
         for at in range(0, len(data), THROTTLED_WRITE_BYTES):
             with self._throttle():
-                self._write_chunk(offset + at, data[at : at + THROTTLED_WRITE_BYTES])
-
-    def _write_chunk(self, offset: int, chunk: bytes | memoryview) -> None:
-        try:
-            super().write_at(offset, chunk)
-        except DiskError as error:
-            if not self._fall_back_to_buffered(error.errno):
-                raise
-            super().write_at(offset, chunk)
-        if not self._direct:
-            self.datasync()
-
-    def _fall_back_to_buffered(self, error_number: int | None) -> bool:
-        """Returns whether the error means that direct I/O is unsupported, and if so disables it."""
-        unsupported = self._direct and error_number == errno.EINVAL
-        if unsupported:
-            self._direct = _set_direct_io(self._fd, False)
-        return unsupported
+                super().write_at(offset + at, data[at : at + THROTTLED_WRITE_BYTES])
+                if not self._direct:
+                    self.datasync()
 
     def free_space(self) -> None:
         """Frees an unlinked file's space by truncating it step by step, then closes it.
@@ -420,6 +423,17 @@ class ThrottledDisk(OsDisk):
 
     def _file(self, path: Path, fd: int) -> OsFile:
         return ThrottledFile(path, fd, self._bulk_canceled, sync=self._sync)
+
+
+def direct_io_buffer(size_bytes: int) -> memoryview:
+    """Returns memory that is aligned to a page.
+
+    It uses huge pages if it can, because the device then gets few large requests.
+    """
+    memory = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE)
+    with suppress(OSError):
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return memoryview(memory)
 
 
 def _set_direct_io(fd: int, enable: bool) -> bool:

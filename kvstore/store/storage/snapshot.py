@@ -14,7 +14,6 @@ the device and renamed, and then the directory is synced. Followers are sent the
 
 from __future__ import annotations
 
-import mmap
 import re
 import struct
 from bisect import bisect_right
@@ -27,7 +26,7 @@ from typing import Final, Protocol, Self
 import google_crc32c
 import msgpack
 
-from kvstore.store.storage.disk import Disk, File, make_directory
+from kvstore.store.storage.disk import Disk, File, direct_io_buffer, make_directory
 from kvstore.store.storage.errors import CopyCanceledError, SnapshotCorruptError, StorageError
 from kvstore.store.storage.fault_points import disk_point
 from kvstore.store.storage.limits import (
@@ -123,7 +122,7 @@ class FrameEncoder:
         return b"".join((_MAGIC, self._head(_HEADER, payload), payload))
 
     def chunk_header(self, chunk: bytes) -> bytes:
-        """Returns the frame header for a chunk of up to SNAPSHOT_CHUNK_BYTES."""
+        """Returns the frame header for a chunk of up to SNAPSHOT_CHUNK_BYTES_MAX."""
         self._image_bytes += len(chunk)
         self._chunks += 1
         return self._head(_CHUNK, chunk)
@@ -139,9 +138,9 @@ class FrameEncoder:
         return start + self._chain.to_bytes(4, "big")
 
 
-def framed_bytes(header: SnapshotHeader, image_bytes: int) -> int:
-    """Returns the size of a snapshot whose chunks, except the last, have SNAPSHOT_CHUNK_BYTES."""
-    chunks = -(-image_bytes // SNAPSHOT_CHUNK_BYTES)
+def framed_bytes(header: SnapshotHeader, image_bytes: int, chunk_bytes: int) -> int:
+    """Returns the size of a snapshot whose chunks, except the last, have `chunk_bytes`."""
+    chunks = -(-image_bytes // chunk_bytes)
     payloads = encode_header(header) + msgpack.packb([image_bytes, chunks])
     return len(_MAGIC) + (chunks + 2) * _FRAME.size + len(payloads) + image_bytes
 
@@ -149,15 +148,16 @@ def framed_bytes(header: SnapshotHeader, image_bytes: int) -> int:
 class TempSnapshot:
     """A temporary snapshot file. It is removed if the `with` block exits before it is published."""
 
-    def __init__(self, disk: Disk, directory: Path, name: str) -> None:
+    def __init__(self, disk: Disk, directory: Path, name: str, write_bytes: int) -> None:
+        """The file is written `write_bytes` at a time."""
         make_directory(disk, directory)
         self._disk = disk
         self._path = directory / name
         self._temp_path = directory / (name + _TEMP_SUFFIX)
         disk.unlink(self._temp_path)
         self._file: File | None = disk.create(self._temp_path)
-        # The buffer is page-aligned, as direct I/O requires.
-        self._buffer = memoryview(mmap.mmap(-1, THROTTLED_WRITE_BYTES))
+        self._file.bypass_cache()
+        self._buffer = direct_io_buffer(write_bytes)
         self._filled = 0
         self._position = 0
         self._synced = 0
@@ -194,7 +194,6 @@ class TempSnapshot:
         if self._position - self._synced >= SNAPSHOT_SYNC_BYTES:
             # Sync incrementally, so that a WAL sync never waits for a gigabyte of snapshot data.
             self._file.datasync()
-            self._file.drop_cache()
             self._synced = self._position
 
     def sync(self) -> None:
@@ -225,7 +224,9 @@ class SnapshotWriter(TempSnapshot):
     """Writes a snapshot from a header and image chunks. Use it as a context manager."""
 
     def __init__(self, disk: Disk, directory: Path, header: SnapshotHeader) -> None:
-        super().__init__(disk, directory, snapshot_name(header.index, header.term))
+        super().__init__(
+            disk, directory, snapshot_name(header.index, header.term), THROTTLED_WRITE_BYTES
+        )
         self._frames = FrameEncoder()
         self._append(self._frames.begin(header))
 

@@ -14,7 +14,7 @@ from typing import Final
 
 from kvstore.store.storage.disk import Disk, File
 from kvstore.store.storage.fault_points import disk_point
-from kvstore.store.storage.limits import SNAPSHOT_CHUNK_BYTES_MAX
+from kvstore.store.storage.limits import SNAPSHOT_CHUNK_BYTES_MAX, SNAPSHOT_SYNC_BYTES
 from kvstore.store.storage.snapshot import (
     FRAME_HEADER_BYTES,
     SnapshotHeader,
@@ -70,7 +70,7 @@ class SnapshotReceiver(TempSnapshot):
         self, disk: Disk, directory: Path, store: Path | None, *, index: int, term: int
     ) -> None:
         """`store` is the path to which the image is written, if any. That file is not synced."""
-        super().__init__(disk, directory, snapshot_name(index, term))
+        super().__init__(disk, directory, snapshot_name(index, term), SNAPSHOT_SYNC_BYTES)
         self._store_path = store
         self._store: File | None = None
         self._store_bytes = 0

@@ -15,7 +15,7 @@ from typing import Protocol
 
 from kvstore.store.storage.disk import Disk, File
 from kvstore.store.storage.errors import CopyCanceledError, StoreFailedError
-from kvstore.store.storage.limits import SNAPSHOT_CHUNK_BYTES, STREAM_BLOCK_BYTES
+from kvstore.store.storage.limits import STREAM_BLOCK_BYTES
 from kvstore.store.storage.snapshot import FrameEncoder, SnapshotHeader, framed_bytes
 
 
@@ -39,12 +39,12 @@ class Image(Protocol):
 class FramedImage:
     """The bytes of a snapshot file with this header and image. Implements `Image`.
 
-    The image's blocks, except the last, must be multiples of SNAPSHOT_CHUNK_BYTES.
+    The image's blocks, except the last, must be multiples of STREAM_BLOCK_BYTES.
     """
 
     def __init__(self, header: SnapshotHeader, image: Image) -> None:
         self.header = header
-        self.size_bytes = framed_bytes(header, image.size_bytes)
+        self.size_bytes = framed_bytes(header, image.size_bytes, STREAM_BLOCK_BYTES)
         self.stop, self.close = image.stop, image.close
         self._image = image
         self._blocks = self._frame_blocks()
@@ -54,16 +54,13 @@ class FramedImage:
 
     def _frame_blocks(self) -> Generator[bytes]:
         frames = FrameEncoder()
-        parts = [frames.begin(self.header)]
-        left_bytes = self._image.size_bytes
+        yield frames.begin(self.header)
         while block := self._image.read():
-            for start in range(0, len(block), SNAPSHOT_CHUNK_BYTES):
-                chunk = block[start : start + SNAPSHOT_CHUNK_BYTES]
-                parts += (frames.chunk_header(chunk), chunk)
-            if not (left_bytes := left_bytes - len(block)):
-                parts.append(frames.end())
-            yield b"".join(parts)
-            parts = []
+            for start in range(0, len(block), STREAM_BLOCK_BYTES):
+                chunk = block[start : start + STREAM_BLOCK_BYTES]
+                yield frames.chunk_header(chunk)  # Joining them would copy the chunk.
+                yield chunk
+        yield frames.end()
 
 
 class SnapshotStream:

@@ -224,6 +224,9 @@ class SimFile:
             disk.fired["sync: pretended success"] += 1
         self._session.finish("sync", self.path)
 
+    def bypass_cache(self) -> None:
+        """Does nothing."""
+
     def drop_cache(self) -> None:
         self._session.check()
         if self._inode.drop_cache():
@@ -308,6 +311,9 @@ class _DurableFile:
 
     def datasync(self) -> None:
         """Does nothing, because the data is already durable."""
+
+    def bypass_cache(self) -> None:
+        """Does nothing."""
 
     def drop_cache(self) -> None:
         """Does nothing, because there is no cache."""

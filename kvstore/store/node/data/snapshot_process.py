@@ -50,15 +50,17 @@ def start_snapshot(
 
 def _write_image(path: Path, request: bytes) -> None:
     cluster_id, verified = json.loads(request)
-    with closing(LmdbStore(path, TABLES, read_only=True)) as store:
-        whole_file = store.begin_file_copy()
-        with closing(whole_file.txn) as txn:
-            size_bytes = store.image_bytes(txn)
-            write: Callable[[int], None] = partial(store.copy_to_descriptor, txn)
-            if whole_file.size_bytes <= size_bytes * _WHOLE_FILE_RATIO_MAX:
-                size_bytes, write = whole_file.size_bytes, whole_file.write_to
-            announce(size_bytes, encode_header(describe(txn, cluster_id, store.engine)))
-            _copy_and_verify(write, path, verified)
+    with (
+        closing(LmdbStore(path, TABLES, read_only=True)) as store,
+        closing(store.begin_file_copy()) as whole_file,
+    ):
+        txn = whole_file.txn
+        size_bytes = store.image_bytes(txn)
+        write: Callable[[int], None] = partial(store.copy_to_descriptor, txn)
+        if whole_file.size_bytes <= size_bytes * _WHOLE_FILE_RATIO_MAX:
+            size_bytes, write = whole_file.size_bytes, whole_file.write_to
+        announce(size_bytes, encode_header(describe(txn, cluster_id, store.engine)))
+        _copy_and_verify(write, path, verified)
 
 
 def _copy_and_verify(write: Callable[[int], None], path: Path, verified: Sequence[str]) -> None:

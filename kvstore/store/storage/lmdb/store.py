@@ -342,7 +342,7 @@ class LmdbStore:
 
     def begin_file_copy(self) -> FileCopy:
         """Begins a read transaction, and a copy of the file as that sees it."""
-        return FileCopy(self._env, self.read)
+        return FileCopy(self._env, self._path, self.read)
 
     def copy_to_descriptor(self, txn: LmdbReadTxn, fd: int) -> None:
         """Writes a compacted image without the GIL. It verifies nothing and cannot be stopped."""

@@ -51,6 +51,9 @@ class FakeFile:
         self._inode.durable[:] = self._inode.content
         self._inode.unsynced.clear()
 
+    def bypass_cache(self) -> None:
+        """Does nothing."""
+
     def drop_cache(self) -> None:
         pass
 
