@@ -36,7 +36,7 @@ ZOOKEEPER = int(os.environ.get("KVSTORE_SIM_ZOOKEEPER", "100"))
 
 GRAY_FAILURE_SEED = 11
 """A seed in which every kind of gray failure occurs."""
-QUICK = (3, 9)
+QUICK = (3, 9, 18)
 """Short seeds of one or two seconds each that together cover every kind of crash."""
 
 
