@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore.base.async_interface import Backoff
 from kvstore.base.memory import MEMORY, Reservation
-from kvstore.errors import Code, EtcdError
+from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.extensions.mesh.envoy.names import EDGE, INBOUND, PROXY
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient, with_announced_upstreams
 from kvstore.extensions.mesh.envoy.resources import BuildResult, Reference, ResourceType
@@ -43,6 +43,8 @@ PORT_RETRY_MIN_S: Final = 1.0
 
 _SUBSCRIPTION_BYTES: Final = 512
 """The memory of a subscription to a resource, without its name."""
+_ENTRY_BYTES: Final = 2048
+"""The memory of a cache entry and its indexes, which counts once for all its subscribers."""
 _REPLIES_MAX: Final = 128
 
 _LOG = logging.getLogger(__name__)
@@ -138,6 +140,7 @@ class XdsStream:
         self._name_bytes: dict[str, int] = {}
         """The length of the longest name that the client has requested, by type."""
         self._node_bytes = 0
+        self._is_rejected = False
         self._replies: deque[bytes] = deque()
         self._secrets: deque[str] = deque()
         """The requested secrets, whose responses are encoded when they can be sent."""
@@ -282,7 +285,7 @@ class XdsStream:
         """Returns responses to send."""
         size = 0
         responses: list[bytes] = []
-        while len(responses) < max_messages and size < max_bytes:
+        while len(responses) < max_messages and size < max_bytes and not self._is_rejected:
             if self._secrets:
                 name = self._secrets.popleft()
                 self._replies.extend(secrets((name,), self._member.revision, self._member.name))
@@ -352,14 +355,30 @@ class XdsStream:
             node = replace(node, may_read=reader)
         entry = self._cache.subscribe(reference, self._cache.shared(reference, node), self)
         self._member.schedule()
+        if len(entry.subscribers) == 1 and entry is not self._entries.get(reference):
+            self._charge_entry()
         return entry
+
+    def _charge_entry(self) -> None:
+        """Charges a new cache entry. Whether one is needed is not known when a request arrives."""
+        share = self._state.share
+        share.add(_ENTRY_BYTES)
+        if not (self._is_rejected or share.admits(self._state.size_bytes)):
+            self._is_rejected = True
+            share.rejections += 1
+            asyncio.get_running_loop().call_soon(self._writer.finish, TOO_MANY_REQUESTS)
+
+    def _unsubscribe(self, entry: CacheEntry) -> None:
+        self._cache.unsubscribe(entry, self)
+        if not entry.subscribers:
+            self._state.share.add(-_ENTRY_BYTES)
 
     def _release(self, dropped: Iterable[Reference]) -> None:
         for reference in dropped:
             self._previous.pop(reference, None)
             entry = self._entries.pop(reference, None)
             if entry is not None:
-                self._cache.unsubscribe(entry, self)
+                self._unsubscribe(entry)
         self._member.schedule()
 
     def on_update(self, entry: CacheEntry) -> None:
@@ -416,7 +435,7 @@ class XdsStream:
                     self.on_update(new)
                 elif entry.is_built:
                     self._previous[reference] = entry.copy()
-                self._cache.unsubscribe(entry, self)
+                self._unsubscribe(entry)
         if only is None:
             self.session.refresh_listeners()
             self._wake()
