@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from functools import partial
 from typing import Final
 
 from kvstore.base.memory import MEMORY, SMALL_BYTES, Reservation
@@ -116,13 +117,14 @@ async def authorized_stream(
 ) -> AsyncIterator[bytes]:
     """Authorizes the caller, then yields the messages of the stream."""
 
-    async def start() -> tuple[AsyncIterator[bytes], bytes | None]:
+    async def start(payload: bytes) -> tuple[AsyncIterator[bytes], bytes | None]:
+        call.payload = payload  # The handler of an earlier attempt may have discarded it.
         messages = handler(call)
         return messages, await anext(messages, None)
 
     try:
         await authorize(rule, call)
-        messages, first = await node.users.retry_denied(start)
+        messages, first = await node.users.retry_denied(partial(start, call.payload))
         try:
             if first is not None:
                 yield first
