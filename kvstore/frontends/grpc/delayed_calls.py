@@ -131,6 +131,7 @@ async def authorized_stream(
                 del first  # It may be large, and the stream may stay open for long.
             async for message in messages:
                 yield message
+                del message
         finally:
             if isinstance(messages, AsyncGenerator):
                 await messages.aclose()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
@@ -9,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import PERMISSION_DENIED
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.keys import AsyncKV
@@ -17,6 +20,7 @@ from kvstore.pb import rpc_pb2
 from kvstore.pb import v3election_pb2 as pb
 from kvstore.store.node.node import Node
 from kvstore.store.node.users import AuthChange
+from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
 from tests.support.in_process.apis import build_api
 from tests.unit.frontends.grpc.test_users_on_members import CONFIG, change
@@ -59,3 +63,17 @@ async def test_stream_that_outdated_permissions_deny_is_retried_with_its_request
 
         monkeypatch.setattr(AsyncKV, "range", deny_once)
         assert pb.LeaderResponse.FromString(await anext(messages)).kv.value == b"first"
+
+
+@on_loop
+async def test_idle_stream_does_not_retain_its_last_message(tmp_path: Path) -> None:
+    async with observing(tmp_path) as (node, call, messages):
+        await anext(messages)
+        request = rpc_pb2.PutRequest(key=b"a/1", value=b"second").SerializeToString()
+        await node.write_async(CommandKind.PUT, request, call.principal)
+        message, unshared = await anext(messages), bytes(100)
+        waiting = asyncio.ensure_future(anext(messages))
+        await asyncio.sleep(0.1)
+        other_references = sys.getrefcount(message) - sys.getrefcount(unshared)
+        await cancel_and_wait(waiting)
+        assert other_references == 0
