@@ -103,3 +103,6 @@ SNAPSHOT_IDLE_S: Final = 15.0
 
 SNAPSHOT_KEEPALIVE_S: Final = 3.0
 """The keepalive interval of a sender or receiver that is verifying a snapshot."""
+
+KEEPALIVE_BLOCK_BYTES_MIN: Final = 1024
+"""The smallest block that a sender relies on for its keepalives, each of which takes one byte."""

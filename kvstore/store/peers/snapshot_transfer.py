@@ -28,6 +28,7 @@ from kvstore.store.peers.dialer import Dialer, OutboundConnection
 from kvstore.store.peers.limits import (
     CHUNK_BYTES,
     CHUNKS_QUEUED_BYTES_MAX,
+    KEEPALIVE_BLOCK_BYTES_MIN,
     SNAPSHOT_IDLE_S,
     SNAPSHOT_KEEPALIVE_S,
 )
@@ -185,9 +186,10 @@ async def _send_content(connection: _SnapshotConnection, content: SnapshotConten
     """Sends each block once the next one has been read.
 
     A read can take long, because it waits for a verification or a spool. Senders have no keepalive
-    frame, so single bytes of the block in hand keep the receiver from timing out.
+    frame, so single bytes of the block in hand keep the receiver from timing out. Small blocks,
+    such as frame headers, would soon run out, so they wait behind the block in hand.
     """
-    block, left_bytes = b"", content.size_bytes
+    block, small_blocks, left_bytes = b"", b"", content.size_bytes
     reading = asyncio.ensure_future(content.read())
     failure: BaseException | None = None
     try:
@@ -199,6 +201,8 @@ async def _send_content(connection: _SnapshotConnection, content: SnapshotConten
                     return_when=asyncio.FIRST_COMPLETED,
                 )
             if not reading.done():
+                if not block:
+                    block, small_blocks = small_blocks, b""
                 await connection.send(block[:1])
                 block = block[1:]
                 continue
@@ -208,9 +212,14 @@ async def _send_content(connection: _SnapshotConnection, content: SnapshotConten
             left_bytes -= len(following)
             if left_bytes > 0:
                 reading = asyncio.ensure_future(content.read())
+            if len(following) < KEEPALIVE_BLOCK_BYTES_MIN:
+                small_blocks += following
+                continue
             await connection.send(block)
-            block = following
+            await connection.send(small_blocks)
+            block, small_blocks = following, b""
         await connection.send(block)
+        await connection.send(small_blocks)
     except BaseException as error:
         failure = error
     await cancel_and_wait(reading)

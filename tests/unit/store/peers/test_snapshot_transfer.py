@@ -7,6 +7,7 @@ import dataclasses
 import logging
 import os
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -17,7 +18,7 @@ from kvstore.store.peers.wire import FrameKind
 from kvstore.store.statemachine import Member
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.limits import STREAM_BLOCK_BYTES
-from kvstore.store.storage.snapshot import image
+from kvstore.store.storage.snapshot import FRAME_HEADER_BYTES, image
 from raft.messages import to_wire
 from tests.support.event_loops import on_loop
 from tests.support.sizes import sized
@@ -242,6 +243,28 @@ async def test_receiver_does_not_time_out_while_the_sender_verifies(tmp_path: Pa
         content.read = read
         assert await one.peers.send_snapshot(2, announcement(), content)
         assert two.snapshots[0][1].read_bytes() == path.read_bytes()
+
+
+@pytest.mark.parametrize("small_blocks", [1, 3])
+@on_loop
+async def test_receiver_does_not_time_out_if_the_sender_stalls_after_a_frame_header(
+    tmp_path: Path, small_blocks: int
+) -> None:
+    """A spool can begin between any two reads."""
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
+        path = snapshot_file(tmp_path / "out", 300_000)
+        content, data = FileContent(path), path.read_bytes()
+        ends = [100_000 + count * FRAME_HEADER_BYTES for count in range(small_blocks + 1)]
+        blocks = [data[start:end] for start, end in pairwise([0, *ends, len(data)])]
+
+        async def read() -> bytes:
+            if len(blocks) == 1:
+                await asyncio.sleep(10 * snapshot_transfer.SNAPSHOT_IDLE_S)
+            return blocks.pop(0)
+
+        content.read = read
+        assert await one.peers.send_snapshot(2, announcement(), content)
+        assert two.snapshots[0][1].read_bytes() == data
 
 
 @pytest.mark.integration
