@@ -205,6 +205,7 @@ async def test_follower_verifies_the_received_store_after_it_has_begun_to_serve(
             await catch_up(nodes, leader, name)
             files = runtime_of(nodes.by_name[name]).opened.files
             assert (files.is_verified, files.store.is_verified) == (False, False)
+        await put(leader, b"later")  # The next snapshot is due only after another entry.
         await until_async(lambda: files.is_verified and files.store.is_verified)
 
 
