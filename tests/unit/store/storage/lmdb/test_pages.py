@@ -58,12 +58,13 @@ def create(path: Path, engine: int) -> LmdbStore:
 
 def verify(content: bytes, **options):
     """Returns the problems, and the number of records in the table `plain`."""
+    content = bytes(content)
     verifier = PageVerifier(lambda offset, size: content[offset : offset + size], NAMES, **options)
     return verifier.run(), verifier.records.get("plain")
 
 
 def same_pages(before: bytes, after: bytes):
-    summarize, unchanged, leaves = leaf_summarizer(after[:PAGE]), [], []
+    summarize, unchanged, leaves = leaf_summarizer(bytes(after[:PAGE])), [], []
     for number in range(min(len(before), len(after)) // PAGE):
         old, new = (each[number * PAGE : (number + 1) * PAGE] for each in (before, after))
         unchanged.append(old == new)
