@@ -359,10 +359,14 @@ class SnapshotReception:
             path, header = await self._with_keepalives(self._finish(receiver))
         except BaseException as error:
             failure = error
-        # Remove the unfinished files. Each worker is a single thread, so this runs after any job in
-        # progress, including the one that opens the file.
-        await sink.extractor.run(lambda: None)
-        await worker.run(partial(_remove_unfinished, opened))
+        # A transfer can be canceled more than once, and the next one reuses the names of its files.
+        cleanup = asyncio.ensure_future(self._clean_up(opened))
+        while not cleanup.done():
+            try:
+                await asyncio.wait((cleanup,))
+            except asyncio.CancelledError as cancellation:
+                failure = cancellation
+        cleanup.result()
         if failure is not None:
             raise failure
         if header.cluster_id != sink.cluster_id or header.conf != meta.conf:
@@ -370,6 +374,12 @@ class SnapshotReception:
             await worker.run(lambda: sink.disk.unlink(path))
             raise OSError("the file is not the snapshot that was announced")
         return path
+
+    async def _clean_up(self, opened: Sequence[SnapshotReceiver]) -> None:
+        """Removes the unfinished files. Each worker is a single thread, so this happens after any
+        job in progress, including the one that opens the file."""
+        await self._sink.extractor.run(lambda: None)
+        await self._sink.worker.run(partial(_remove_unfinished, opened))
 
     async def _with_keepalives[T](self, work: Awaitable[T]) -> T:
         """Awaits slow work, during which the sender must not time out."""

@@ -104,6 +104,25 @@ async def test_interrupted_transfer_leaves_no_file(tmp_path: Path) -> None:
 
 
 @on_loop
+async def test_transfer_that_is_canceled_again_while_it_cleans_up_leaves_no_file(
+    tmp_path: Path,
+) -> None:
+    """A member that stops cancels a transfer after its lost connection has done so."""
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
+        path = snapshot_file(tmp_path / "out", 4 * 1024**2)
+        sending = asyncio.create_task(
+            one.peers.send_snapshot(2, announcement(), FileContent(path, 4 * 1024**2))
+        )
+        await until_async(lambda: files(two))
+        reception = two.peers._reception
+        while reception.task.cancel():  # noqa: ASYNC110 - cancels it at every step
+            await asyncio.sleep(0)
+        assert files(two) == []
+        reception._connection.abort("cut")
+        assert await sending is False
+
+
+@on_loop
 async def test_a_sender_that_starts_over_replaces_its_old_transfer(tmp_path: Path) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
         path = snapshot_file(tmp_path / "out", 2 * 1024**2)
