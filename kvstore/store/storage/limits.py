@@ -35,8 +35,8 @@ and `snapshot-own-p99` loads of `python -m benchmarks scenarios`).
 """
 
 SNAPSHOT_CHUNK_BYTES: Final = 2 * THROTTLED_READ_BYTES - 8 * 1024
-"""The maximum snapshot payload covered by one checksum. With its frame header and the partial
-blocks at both ends, a chunk takes two throttled reads."""
+"""The payload that one checksum covers in a member's own snapshot. With its frame header and the
+partial blocks at both ends, a chunk takes two throttled reads."""
 
 SNAPSHOT_SYNC_BYTES: Final = 8 * 1024**2
 """The sync interval while writing a snapshot, so that the WAL never waits for the whole file."""
