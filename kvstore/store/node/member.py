@@ -209,6 +209,11 @@ class MemberCore:
         return self._stopped
 
     @property
+    def is_applying_backlog(self) -> bool:
+        """Whether so many committed entries are not applied yet that writes are rejected."""
+        return self.raft.commit_index - self.applier.settled_index > MAX_APPLY_LAG_ENTRIES
+
+    @property
     def has_work(self) -> bool:
         """Whether `turn` has work to do."""
         return (
@@ -258,7 +263,7 @@ class MemberCore:
         error: EtcdError | None = None
         if self._stopped:
             error = STOPPED
-        elif self.raft.commit_index - self.applier.settled_index > MAX_APPLY_LAG_ENTRIES:
+        elif self.is_applying_backlog:
             error = TOO_MANY_REQUESTS
         elif request_bytes > self._max_request_bytes:
             error = REQUEST_TOO_LARGE

@@ -255,6 +255,7 @@ class Maintenance:
                 not node.cluster.joined
                 or self._runtime.repairing
                 or self._restored.must_join
+                or self._runtime.core.is_applying_backlog
                 or (retrying and not node.leader_id)
             ):
                 await asyncio.sleep(0.05)
