@@ -39,12 +39,11 @@ COMPILED = {
     "transaction",
     "kvstore/store/backup": "bbolt_pages buckets",
     "kvstore/store/watch": "events hub index",
-    "kvstore/store/node": "results applier loop member peer_rpc callbacks stages threads "
-    "log_memory",
-    "kvstore/store/node/reads": "read_index queue",
-    "kvstore/store/node/replication": "commit_notices deferred",
-    "kvstore/store/node/writes": "early_responses proposals",
-    "kvstore/store/node/leases": "calls deadlines pending stalls",
+    "kvstore/store/member": "results applier loop core peer_rpc callbacks stages worker log_memory",
+    "kvstore/store/member/reads": "read_rounds read_jobs",
+    "kvstore/store/member/replication": "commit_notices deferred_sender",
+    "kvstore/store/member/writes": "early_responses proposals",
+    "kvstore/store/member/leases": "calls lessor pending_renewals stalls",
     "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",
     "kvstore/frontends/dns": "responder udp wire",
@@ -75,10 +74,10 @@ COMPILED = {
 """The modules on the hot paths, by directory: puts, reads, watch events, keep-alives,
 registrations, heartbeats, lookups, xDS updates, gateway authorization checks and ZooKeeper writes.
 
-kvstore/store/node/node.py is excluded, because compiled code checks arguments against the compiled
-class in their annotation, and tests substitute their own objects for `Node`. Two modules of `raft`
-are excluded: compiled exception classes lose their class attributes, such as `retryable`, and a
-compiled dataclass hides the parameters of `Config` from `inspect` and `help`.
+kvstore/store/member/member.py is excluded, because compiled code checks arguments against the
+compiled class in their annotation, and tests substitute their own objects for `Member`. Two modules
+of `raft` are excluded: compiled exception classes lose their class attributes, such as `retryable`,
+and a compiled dataclass hides the parameters of `Config` from `inspect` and `help`.
 """
 
 OPTIMISED = os.environ.get("KVSTORE_OPTIMISED", "2")

@@ -26,7 +26,7 @@ from tests.support.in_process.frontends import Frontends
 from tests.support.ui.browser import Tab, browser
 from tests.support.ui.shop import open_shop, wall_clock, write_traffic_reports
 from tests.support.ui.site import site
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 DOCS = ROOT / "docs" / "images"
 BYTES_MAX = 100_000
@@ -106,9 +106,9 @@ async def shop() -> AsyncIterator[tuple[Frontends, Registry]]:
             registry = await opened.world.leader()
             await open_shop(registry, clock)
             for most in (80, 100, 120):
-                await put(registry.node, b"config/payment/limits", (LIMITS % most).encode())
+                await put(registry.member, b"config/payment/limits", (LIMITS % most).encode())
             for key in ("basket/days", "mail/sender", "payment/colour", "search/language"):
-                await put(registry.node, f"config/{key}".encode(), b"30")
+                await put(registry.member, f"config/{key}".encode(), b"30")
             files = [mesh.File(name="payment.yaml", content=POLICIES.encode())]
             calls = InProcessCalls(opened.apis["node1"].table)
 
@@ -127,7 +127,7 @@ async def shop() -> AsyncIterator[tuple[Frontends, Registry]]:
                     passed = 9000 // (at + 1) + 700 * (back * (at + 3) % 7)
                     refused = 312 if client == "price-robot" and not back else 0
                     key = usage_key(f"{day:%Y-%m-%d}", client)
-                    await put(registry.node, key, add(b"", 0, passed, refused))
+                    await put(registry.member, key, add(b"", 0, passed, refused))
             yield opened, registry
 
 

@@ -18,7 +18,7 @@ the log. No operation needs a third copy, so the argument holds for any quota:
   above needs.
 
 The fixed amount also covers the 320 MiB that a member keeps free for other programs, and the
-overshoot of small quotas, whose health reserve is 16 MiB. `kvstore.store.node.data.disk_space`
+overshoot of small quotas, whose health reserve is 16 MiB. `kvstore.store.member.data.disk_space`
 implements the plan. The Helm chart repeats the formula, and a test compares the two.
 """
 

@@ -22,8 +22,8 @@ from kvstore.model.names import (
 )
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
-    from kvstore.store.node.users import Principal, UserPermissions
+    from kvstore.store.member.member import Member
+    from kvstore.store.member.users import Principal, UserPermissions
 
 
 PRINCIPAL: Final[ContextVar[Principal | None]] = ContextVar("PRINCIPAL", default=None)
@@ -47,11 +47,11 @@ def note_key(key: bytes) -> None:
     note_change(internal_key=key)
 
 
-def permit_key(node: Node, key: bytes) -> None:
+def permit_key(member: Member, key: bytes) -> None:
     """Raises unless the current user may write the key, according to this member's auth state."""
     note_key(key)
-    if node.users.state.enabled:
-        node.users.permit_writing(PRINCIPAL.get(), key)
+    if member.users.state.enabled:
+        member.users.permit_writing(PRINCIPAL.get(), key)
 
 
 def may_read(permissions: UserPermissions | None, service: ServiceName) -> bool:

@@ -53,7 +53,7 @@ from kvstore.store.statemachine import DELETE, Change, Job, StateView
 from kvstore.store.statemachine.limits import OBSERVED_CHANGES_MAX, SLICE_BYTES
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+    from kvstore.store.member.member import Member
 
 __all__ = ("Catalog", "CatalogEntry", "Delta", "SelfPreservationRecord", "Service", "Subscription")
 
@@ -71,8 +71,8 @@ _NO_TABLE: Final = KeyTable(TableSpec(b""))
 class Catalog:
     """All services in the cluster, as of this member's applied state."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, member: Member) -> None:
+        self._member = member
         self._specs: list[TableSpec] = [spec for each in declared("tables") for spec in each]
         self._prefixes = (*_PREFIXES, *(spec.prefix for spec in self._specs))
         self._content = _Content(self._specs)
@@ -87,7 +87,7 @@ class Catalog:
         self._by_service: dict[ServiceName, dict[Subscription, None]] = {}
         self.responses: Final = ResponseCache()
         """Cached responses of the read APIs. A change invalidates them as it is applied."""
-        self.vacant: Final = VacantServices(node, self)
+        self.vacant: Final = VacantServices(member, self)
 
     # ---- reads ---------------------------------------------------------------------------
 
@@ -113,13 +113,13 @@ class Catalog:
 
     async def catch_up(self) -> None:
         """Waits until the catalog reflects every change committed before this call."""
-        await self._node.linearize()
+        await self._member.linearize()
         await self._in_sync.wait()
 
     @property
     def revision(self) -> int:
         """The store revision that the content reflects."""
-        return max(self._content.revision, 0 if self._loading else self._node.revision)
+        return max(self._content.revision, 0 if self._loading else self._member.revision)
 
     @property
     def services(self) -> Mapping[ServiceName, Service]:
@@ -306,7 +306,7 @@ class Catalog:
 
     def members_changed(self) -> None:
         """Marks the catalog ready if this member has just joined (see `interfaces.Overlay`)."""
-        if not self._ready.is_set() and self._in_sync.is_set() and self._node.cluster.joined:
+        if not self._ready.is_set() and self._in_sync.is_set() and self._member.cluster.joined:
             self._ready.set()
             self._notify_reload()
 
@@ -318,7 +318,7 @@ class Catalog:
                 recorded: Reason | None = None
                 # A new key's value has its reason, which saves registrations the lookup.
                 if not change.created and change.key.startswith(names.SERVICES_PREFIX):
-                    view = view or self._node.machine.peek()
+                    view = view or self._member.machine.peek()
                     recorded = recorded_reason(view.journal_at(change.revision, change.sub))
                 delta = self._content.take(change, recorded)
                 if self.responses.size:
@@ -362,7 +362,7 @@ class Catalog:
         self._loading = True
         self._in_sync.clear()
         self._reload_pending = False
-        self._node.kv.read(partial(self._read, outdated), self._loaded, linearizable=False)
+        self._member.kv.read(partial(self._read, outdated), self._loaded, linearizable=False)
 
     def _read(self, content: _Content | None, view: StateView) -> Job[_Content]:
         """Updates `content` from the history, or builds new content if that is impossible."""
@@ -394,15 +394,15 @@ class Catalog:
             if change.revision > content.revision:
                 # The reason is irrelevant, because all subscribers reload after this.
                 self._content.take(change, None)
-        content.revision = max(content.revision, self._node.revision)
+        content.revision = max(content.revision, self._member.revision)
         self._in_sync.set()
-        if self._node.cluster.joined:
+        if self._member.cluster.joined:
             self._ready.set()
         self._notify_reload()
 
     def _retry(self, outdated: _Content | None) -> None:
         self._loading = False
-        if not self._node.stopped:
+        if not self._member.stopped:
             self.load(outdated)
 
 

@@ -52,13 +52,13 @@ from kvstore.registry.errors import BATCH_REJECTED, TERM_ENDED, no_instance, not
 from kvstore.registry.health.reserve import is_health_change, submit_health, use_reserve
 from kvstore.registry.health.secrets import encrypt_checks
 from kvstore.registry.write_path import ConflictError, WritePath
-from kvstore.store.node.stages import Trace, TraceScope, current_traces
+from kvstore.store.member.stages import Trace, TraceScope, current_traces
 from kvstore.store.statemachine import BatchAction, BatchFailure, BatchItem, BatchOutcome
 from kvstore.store.statemachine.command import CommandKind
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
-    from kvstore.store.node.users import Principal
+    from kvstore.store.member.member import Member
+    from kvstore.store.member.users import Principal
 
 InstanceUpdate = Callable[[Instance, int], Instance]
 """Takes an instance and the Unix time in ms, and returns the updated instance. Returning the same
@@ -68,11 +68,11 @@ object means no change."""
 class Writer:
     """Proposes instance changes and reports their outcomes."""
 
-    def __init__(self, node: Node, catalog: Catalog) -> None:
-        self._node = node
+    def __init__(self, member: Member, catalog: Catalog) -> None:
+        self._member = member
         self._catalog = catalog
-        self.batcher = WriteBatcher(node)
-        self.path = WritePath(node)
+        self.batcher = WriteBatcher(member)
+        self.path = WritePath(member)
 
     async def find(self, name: InstanceName) -> CatalogEntry | None:
         """Returns a catalog entry, or None. On a miss, catches up first, because this member may be
@@ -112,7 +112,7 @@ class Writer:
         try:
             qualifies = partial(self._may_use_reserve, items)
             response = await submit_health(
-                self._node, items, principal=PRINCIPAL.get(), qualifies=qualifies
+                self._member, items, principal=PRINCIPAL.get(), qualifies=qualifies
             )
         except EtcdError as error:
             raise not_written(error) from None
@@ -129,7 +129,7 @@ class Writer:
                 raise
             detach(error)
         try:
-            response = await use_reserve(self._node, (item,), principal=PRINCIPAL.get())
+            response = await use_reserve(self._member, (item,), principal=PRINCIPAL.get())
         except EtcdError as error:
             raise not_written(error) from None
         return response.revision if _applied(response.outcomes[0]) else 0
@@ -143,15 +143,15 @@ class Writer:
         A batch could only delete and recreate the key. Its items are independent, so that would
         also recreate an instance that has just been deregistered.
         """
-        node, key = self._node, instance_key(entry.name)
-        if node.maintenance.over_quota(len(key) + len(value)):
+        member, key = self._member, instance_key(entry.name)
+        if member.maintenance.over_quota(len(key) + len(value)):
             raise NO_SPACE
         request = TxnRequest(
             compare=[Compare(key=key, target=Compare.MOD, mod_revision=entry.revision)],
             success=[RequestOp(request_put=PutRequest(key=key, value=value))],
         )
         try:
-            result = await node.write_async(
+            result = await member.write_async(
                 CommandKind.TXN, request.SerializeToString(), PRINCIPAL.get()
             )
         except EtcdError as error:
@@ -164,13 +164,13 @@ class Writer:
 
     async def _revoke_unused(self, lease: int) -> None:
         """Revokes a lease unless it has keys. After an error, it expires on its own."""
-        node = self._node
+        member = self._member
         try:
-            if not await node.kv.read_async(
+            if not await member.kv.read_async(
                 lambda view: view.lease_keys(lease), linearizable=False
             ):
                 payload = LeaseRevokeRequest(ID=lease).SerializeToString()
-                await node.write_async(CommandKind.LEASE_REVOKE, payload, PRINCIPAL.get())
+                await member.write_async(CommandKind.LEASE_REVOKE, payload, PRINCIPAL.get())
         except EtcdError as error:
             detach(error)
 
@@ -181,7 +181,7 @@ class Writer:
         entry = await self.instance(name)
         # Most health reports change nothing, and then need not hold the key.
         is_final = caught_up and not self.path.is_busy(instance_key(name))
-        if is_final and change(entry.valid_instance, self._node.wall_ms()) is entry.instance:
+        if is_final and change(entry.valid_instance, self._member.wall_ms()) is entry.instance:
             return entry
         changed = await self.change((name,), change, caught_up=caught_up)
         if name not in changed:
@@ -199,7 +199,7 @@ class Writer:
         todo = list(names)
         keys = [instance_key(name) for name in todo]
         for key in keys:
-            permit_key(self._node, key)
+            permit_key(self._member, key)
 
         async def attempt() -> dict[InstanceName, CatalogEntry]:
             nonlocal todo, caught_up
@@ -224,7 +224,7 @@ class Writer:
         caught_up: bool,
     ) -> list[InstanceName]:
         """Changes as many instances as one log entry can hold, and returns the rest."""
-        now_ms = self._node.wall_ms()
+        now_ms = self._member.wall_ms()
         items: list[BatchItem] = []
         entries: list[CatalogEntry] = []
         unchanged: list[CatalogEntry] = []
@@ -238,7 +238,9 @@ class Writer:
             entry = self._catalog.entry(name)
             if entry is None or entry.instance is None:
                 continue
-            after = encrypt_checks(change(entry.instance, now_ms), self._node.users.state.check_key)
+            after = encrypt_checks(
+                change(entry.instance, now_ms), self._member.users.state.check_key
+            )
             if after is entry.instance:
                 if caught_up:
                     done[name] = entry
@@ -318,8 +320,8 @@ class _AwaitedLeases:
 class WriteBatcher:
     """Collects this member's single-key changes and proposes them in batches."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, member: Member) -> None:
+        self._member = member
         self._waiting: list[_QueuedWrite] = []
         self._in_flight = 0
         """The number of log entries in flight."""
@@ -403,10 +405,12 @@ class WriteBatcher:
         new_leases = ExitStack()
         if leased := [each for each in batch if each.item.lease]:
             leases = _AwaitedLeases(leased)
-            new_leases.enter_context(self._node.renewals.keeping_alive(leases, batch[0].principal))
+            new_leases.enter_context(
+                self._member.renewals.keeping_alive(leases, batch[0].principal)
+            )
         with TraceScope([trace for each in batch for trace in each.traces]):
             items = [each.item for each in batch]
-            self._node.kv.write_batch(
+            self._member.kv.write_batch(
                 items, done, if_term=batch[0].if_term, principal=batch[0].principal
             )
 

@@ -32,13 +32,13 @@ from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.registry.catalog_entries import CatalogEntry, Delta, recorded_reason
 from kvstore.registry.health.secrets import encrypt_checks
 from kvstore.registry.limits import CLOCK_STEP_S, HISTORY_SLICE_RECORDS, RESPONSE_COPIES
-from kvstore.store.node.reads.metered import read_metered
+from kvstore.store.member.reads.metered_read import read_metered
 from kvstore.store.statemachine import DELETE, Job, JournalRecord, StateView
 from kvstore.store.statemachine.incarnation import is_lost
 from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+    from kvstore.store.member.member import Member
 
 
 HistoryScope = ServiceName | InstanceName | str | None
@@ -148,8 +148,8 @@ def _bucket(key: bytes) -> int:
 class History:
     """Reads this member's journal. Results reflect its applied state."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, member: Member) -> None:
+        self._member = member
         self._index = _JournalIndex()
 
     async def oldest(self) -> tuple[int, int] | None:
@@ -161,7 +161,7 @@ class History:
             return None if oldest is None else (oldest.revision, oldest.time_ms)
             yield
 
-        return await self._node.kv.read_async(reading, linearizable=False)
+        return await self._member.kv.read_async(reading, linearizable=False)
 
     async def revision_at(self, time_ms: int) -> int:
         """Returns a revision with the state at `time_ms`, or 0 if that time predates the
@@ -172,7 +172,7 @@ class History:
             return 0 if oldest is None else _revision_at(view, oldest, time_ms)
             yield
 
-        return await self._node.kv.read_async(reading, linearizable=False)
+        return await self._member.kv.read_async(reading, linearizable=False)
 
     async def since(
         self,
@@ -217,7 +217,7 @@ class History:
             return events
 
         return await read_metered(
-            self._node.kv, reading, copies=RESPONSE_COPIES, linearizable=False
+            self._member.kv, reading, copies=RESPONSE_COPIES, linearizable=False
         )
 
     async def removals(self, of: HistoryScope, after: int, until: int) -> Removals:
@@ -253,7 +253,7 @@ class History:
             is_retained = oldest is not None and oldest.revision <= after and not is_skipped
             return Removals(list(found.values()), is_retained and len(found) < _REMOVALS_MAX)
 
-        return await self._node.kv.read_async(reading, linearizable=False)
+        return await self._member.kv.read_async(reading, linearizable=False)
 
     def _records(
         self, view: StateView, of: HistoryScope, start: int, stop: int | None, newest_first: bool
@@ -353,7 +353,7 @@ class History:
             return PastService(at, newest.time_ms if newest is not None else 0, instances)
 
         return await read_metered(
-            self._node.kv, reading, copies=RESPONSE_COPIES, linearizable=False
+            self._member.kv, reading, copies=RESPONSE_COPIES, linearizable=False
         )
 
     def _required_revision(self, view: StateView, time_ms: int) -> int:
@@ -362,8 +362,8 @@ class History:
             return view.revision
         revision = _revision_at(view, oldest, time_ms)
         following = next(view.journal(revision + 1), None)
-        dated_ms = min(following.time_ms, self._node.machine.clock_ms) if following else 0
-        if dated_ms > self._node.wall_ms() + JOURNAL_STEP_MAX_MS:
+        dated_ms = min(following.time_ms, self._member.machine.clock_ms) if following else 0
+        if dated_ms > self._member.wall_ms() + JOURNAL_STEP_MAX_MS:
             raise EtcdError(
                 Code.OUT_OF_RANGE,
                 f"cannot find that time: later history is dated {rfc3339(dated_ms)}; correct the "

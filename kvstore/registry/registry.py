@@ -11,29 +11,29 @@ from kvstore.registry.health.checker import HealthChecker
 from kvstore.registry.health.expiry import ExpiryManager
 from kvstore.registry.history import History
 from kvstore.registry.service import RegistryService
-from kvstore.store.node.maintenance.cleanup import serve_clock
+from kvstore.store.member.maintenance.cleanup import serve_clock
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+    from kvstore.store.member.member import Member
 
 
 class Registry:
-    """The node's `Overlay`. Created after the node starts and before the front ends open."""
+    """The member's `Overlay`. Created after the member starts and before the front ends open."""
 
     def __init__(
         self,
-        node: Node,
+        member: Member,
         check_networks: Sequence[Network] | None = None,
         check_methods: Sequence[str] = ("GET", "HEAD"),
     ) -> None:
         """`check_networks` are the networks that agentless checks may reach; with None, this member
         runs no checks. `check_methods` are the HTTP methods that they may use."""
-        self.node = node
-        self.catalog = Catalog(node)
-        self.history = History(node)
-        self._expiry = ExpiryManager(node, self.catalog)
-        self.service = RegistryService(node, self.catalog, self.history)
-        # Hooks that the node calls (see `kvstore.store.node.interfaces.Overlay`).
+        self.member = member
+        self.catalog = Catalog(member)
+        self.history = History(member)
+        self._expiry = ExpiryManager(member, self.catalog)
+        self.service = RegistryService(member, self.catalog, self.history)
+        # Hooks that the member calls (see `kvstore.store.member.roles.Overlay`).
         self.changed = self.catalog.changed
         self.members_changed = self.catalog.members_changed
         self.leadership_changed = self._expiry.leadership_changed
@@ -42,20 +42,20 @@ class Registry:
         self.health_checker: HealthChecker | None = None
         if check_networks is not None:
             self.health_checker = HealthChecker(
-                node, self.catalog, self.service, check_networks, check_methods
+                member, self.catalog, self.service, check_networks, check_methods
             )
 
     def start(self) -> None:
-        """Attaches to the node, loads the catalog and starts the background tasks."""
-        self.node.attach_overlay(self)
-        serve_clock(self.node)
-        self.node.maintenance.features.has_instances = lambda: bool(self.catalog.services)
+        """Attaches to the member, loads the catalog and starts the background tasks."""
+        self.member.attach_overlay(self)
+        serve_clock(self.member)
+        self.member.maintenance.features.has_instances = lambda: bool(self.catalog.services)
         self.catalog.load()
         if self.health_checker is not None:
             self.health_checker.start()
 
     async def stop(self) -> None:
-        """Stops the background tasks before the node stops. The catalog still serves reads."""
+        """Stops the background tasks before the member stops. The catalog still serves reads."""
         if self.health_checker is not None:
             await self.health_checker.stop()
         self.service.close()

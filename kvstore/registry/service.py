@@ -63,26 +63,26 @@ from kvstore.registry.selection import HEALTHY, Selection
 from kvstore.registry.watch.subscribers import AckResult, AckTracker
 from kvstore.registry.watch.watching import WatchManager
 from kvstore.registry.write_path import ConflictError
-from kvstore.store.node.callbacks import awaited
+from kvstore.store.member.callbacks import awaited
 from kvstore.store.statemachine import ABSENT, ANY_REVISION, BatchAction, BatchItem, Principal
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+    from kvstore.store.member.member import Member
 
 
 class RegistryService:
     """One member's registry API. Watches are in `watching` and acknowledgments in `subscribers`."""
 
-    def __init__(self, node: Node, catalog: Catalog, history: History) -> None:
-        self.node = node
+    def __init__(self, member: Member, catalog: Catalog, history: History) -> None:
+        self.member = member
         self.catalog = catalog
         self.history = history
-        self.watching = WatchManager(node, catalog, history)
-        self.subscribers = AckTracker(node, catalog, self.watching)
-        self._writer = Writer(node, catalog)
+        self.watching = WatchManager(member, catalog, history)
+        self.subscribers = AckTracker(member, catalog, self.watching)
+        self._writer = Writer(member, catalog)
         self.batcher = self._writer.batcher
         self.writes = self._writer.path
-        self._heartbeats = Heartbeats(node, catalog)
+        self._heartbeats = Heartbeats(member, catalog)
 
     def close(self) -> None:
         """Closes all watch streams and cancels pending heartbeats."""
@@ -92,7 +92,7 @@ class RegistryService:
     @property
     def has_leader(self) -> bool:
         """Whether there is a leader. If not, reads may be stale, writes fail and expiry stops."""
-        return bool(self.node.leader_id)
+        return bool(self.member.leader_id)
 
     async def catch_up(self) -> None:
         """Waits for every committed change before a write, and fails as a write would."""
@@ -133,7 +133,7 @@ class RegistryService:
                 "an instance with cluster-run checks cannot be persistent; remove `lasting` or "
                 "the checks"
             )
-        lease = 0 if persistent else self.node.leases.new_id()
+        lease = 0 if persistent else self.member.leases.new_id()
         address, ports = address_and_ports(requested)
         requested = requested._replace(
             id=requested.id or default_instance_id(requested.service, address, ports),
@@ -147,7 +147,7 @@ class RegistryService:
         check(requested)
         name = requested.name
         key = instance_key(name)
-        permit_key(self.node, key)
+        permit_key(self.member, key)
         if owner is not None:
             requested = with_token(requested, owner.token)
         attempt = partial(self._try_to_register, requested, owner, caught_up, only_at)
@@ -192,7 +192,7 @@ class RegistryService:
         # A request that may still be rejected must not make the instance routable again.
         with self.keeping_alive((), (name,), PRINCIPAL.get(), revives=False):
             await self.catch_up()
-            permit_key(self.node, instance_key(name))
+            permit_key(self.member, instance_key(name))
             return await self.writes.run((instance_key(name),), attempt)
 
     async def _require_checkers(self) -> None:
@@ -209,11 +209,11 @@ class RegistryService:
         await self._require_declared_namespace(requested.namespace)
         if requested.checks:
             await self._require_checkers()
-            key = await self.node.users.check_key()
+            key = await self.member.users.check_key()
             requested = encrypt_checks(decrypt_checks(requested, key), key)
         await self.catalog.wait_in_sync()
-        if requested.lease in self.node.machine.leases:  # a client has granted that ID meanwhile
-            requested = requested._replace(lease=self.node.leases.new_id())
+        if requested.lease in self.member.machine.leases:  # a client has granted that ID meanwhile
+            requested = requested._replace(lease=self.member.leases.new_id())
         if owner is not None and owner.lease:
             successor = await self._successor(requested.name, owner)
             if successor is not None and not (
@@ -261,7 +261,7 @@ class RegistryService:
             # Reuse the lease, so that its holder's heartbeats continue to work.
             action = BatchAction.PUT_KEEP
             requested = with_token(requested._replace(lease=entry.lease), token_of(before))
-        after = after_register(requested, before, self.node.wall_ms())
+        after = after_register(requested, before, self.member.wall_ms())
         if entry is not None and after is before:
             # Only a registration as UP revives an instance that has expired since the catch-up.
             is_final = caught_up and (requested.reported is Status.UP or not requested.lease)
@@ -310,11 +310,11 @@ class RegistryService:
         return entry.owned and same and await self._renew(entry.name, revives)
 
     async def _renew(self, name: InstanceName, revives: bool) -> bool:
-        permitted = self.node.users.state.enabled
+        permitted = self.member.users.state.enabled
         if permitted:
             # No write may follow, so this can be the only permission check.
             await self._writer.catch_up()
-            permit_key(self.node, instance_key(name))
+            permit_key(self.member, instance_key(name))
         return await self._heartbeats.renew(name, permitted, revives)
 
     def keeping_alive(
@@ -369,7 +369,7 @@ class RegistryService:
         """
         reason = deregistered(_reason(text)).line
         key = instance_key(name)
-        permit_key(self.node, key)
+        permit_key(self.member, key)
 
         async def attempt() -> tuple[CatalogEntry | None, int]:
             """Returns the removed entry, if any, and the revision that removed or replaced it."""
@@ -572,7 +572,7 @@ class RegistryService:
             return None
         try:
             async with asyncio.timeout(limits.EXPLAIN_LEASE_S):
-                return (await self.node.leases.times(entry.lease, False)).ttl
+                return (await self.member.leases.times(entry.lease, False)).ttl
         except EtcdError, TimeoutError:
             return None
 

@@ -21,7 +21,7 @@ from kvstore.store.statemachine import DELETE, Job, StateView
 
 if TYPE_CHECKING:
     from kvstore.registry.catalog_entries import Delta, DeltaCallback, Service, Subscription
-    from kvstore.store.node.node import Node
+    from kvstore.store.member.member import Member
 
 
 _PAGE_RECORDS: Final = 10_000
@@ -49,8 +49,8 @@ class _Page(NamedTuple):
 class VacantServices:
     """An index of the journal. It is empty until `load` is called."""
 
-    def __init__(self, node: Node, catalog: _LiveCatalog) -> None:
-        self._node = node
+    def __init__(self, member: Member, catalog: _LiveCatalog) -> None:
+        self._member = member
         self._catalog = catalog
         self._revisions: dict[ServiceName, int] = {}
         """The revision at which each service lost its last instance."""
@@ -75,7 +75,9 @@ class VacantServices:
         await self._loaded.wait()
 
     def _read(self, stop: int | None) -> None:
-        self._node.kv.read(partial(_read_page, stop), partial(self._add, stop), linearizable=False)
+        self._member.kv.read(
+            partial(_read_page, stop), partial(self._add, stop), linearizable=False
+        )
 
     def _add(self, stop: int | None, page: _Page | None, error: EtcdError | None) -> None:
         assert self._loaded is not None
@@ -111,7 +113,7 @@ class VacantServices:
 
     def _expire(self) -> None:
         """Drops the services whose records have left the journal."""
-        with closing(self._node.machine.view()) as view:
+        with closing(self._member.machine.view()) as view:
             oldest = view.journal_oldest()
         expired = []
         while oldest is not None and self._heap and self._heap[0][0] < oldest.revision:

@@ -28,10 +28,10 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.errors import TOO_MANY_REQUESTS, EtcdError
 from kvstore.registry import limits
 from kvstore.registry.errors import CONTENDED, QUEUE_TIMEOUT, not_written
-from kvstore.store.node.peer_rpc import MALFORMED_REQUEST
+from kvstore.store.member.peer_rpc import MALFORMED_REQUEST
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+    from kvstore.store.member.member import Member
 
 
 _PRIORITY: Final = "write_priority"
@@ -49,15 +49,15 @@ async def _nothing() -> None:
 class WritePath:
     """Orders and retries the conditional writes of one member."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, member: Member) -> None:
+        self._member = member
         self._queues: dict[bytes, deque[asyncio.Future[bool]] | None] = {}
         """The requests, if any, that wait for each held key. They learn whether their predecessor
         found the cluster unavailable."""
         self._delayed: dict[bytes, float] = {}
         """The keys for which another member has priority, and the loop time at which it ends."""
         self._priority_calls: set[asyncio.Future[Any]] = set()
-        node.cluster.register_rpc(_PRIORITY, self._grant_priority)
+        member.cluster.register_rpc(_PRIORITY, self._grant_priority)
 
     def is_busy(self, key: bytes) -> bool:
         """Returns whether a request for this key would have to wait."""
@@ -116,7 +116,7 @@ class WritePath:
         if len(queue) >= limits.WRITE_QUEUE_MAX:
             raise not_written(TOO_MANY_REQUESTS)
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._node.cluster.timing.request_s / 2
+        deadline = loop.time() + self._member.cluster.timing.request_s / 2
         released: asyncio.Future[bool] = loop.create_future()
         queue.append(released)
         try:
@@ -138,7 +138,7 @@ class WritePath:
 
     async def _retry[T](self, keys: Sequence[bytes], attempt: Callable[[], Awaitable[T]]) -> T:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + self._node.cluster.timing.request_s
+        deadline = loop.time() + self._member.cluster.timing.request_s
         for retries in count(1):
             started = loop.time()
             try:
@@ -156,11 +156,11 @@ class WritePath:
     # ---- priority --------------------------------------------------------------------------
 
     def _request_priority(self, keys: Sequence[bytes], seconds: float) -> None:
-        node, request = self._node, [keys[: limits.WRITE_BATCH_ITEMS], seconds]
+        member, request = self._member, [keys[: limits.WRITE_BATCH_ITEMS], seconds]
         calls = asyncio.gather(
             *(
-                node.peer_rpc.call(each, _PRIORITY, request)
-                for each in node.cluster.connected_members
+                member.peer_rpc.call(each, _PRIORITY, request)
+                for each in member.cluster.connected_members
             ),
             return_exceptions=True,
         )

@@ -1,7 +1,7 @@
-"""Offline backup operations for the CLI, implemented in `kvstore.store.node.data`."""
+"""Offline backup operations for the CLI, implemented in `kvstore.store.member.data`."""
 
 from kvstore.store.backup.history import Target
-from kvstore.store.node.data.restore import (
+from kvstore.store.member.data.restore import (
     RestoreError,
     RestoreResult,
     SnapshotStatus,
@@ -10,8 +10,8 @@ from kvstore.store.node.data.restore import (
     restore,
     snapshot_status,
 )
-from kvstore.store.node.data.salvage import salvage
-from kvstore.store.node.membership.restored import SESSION_DELAY_S
+from kvstore.store.member.data.salvage import salvage
+from kvstore.store.member.membership.restored import SESSION_DELAY_S
 from kvstore.store.statemachine.tables import TABLES
 from kvstore.store.storage.errors import StorageError
 

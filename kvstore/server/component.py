@@ -14,7 +14,7 @@ from kvstore.registry.registry import Registry
 from kvstore.security.settings import TlsWrapper
 from kvstore.server.binding import DnsSockets, Listener
 from kvstore.server.settings import Settings
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 
 if TYPE_CHECKING:
     from aiohttp.typedefs import Middleware
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 class ComponentContext:
     """The parts of a running member that a component can use."""
 
-    node: Node
+    member: Member
     registry: Registry
     api: GrpcApi
     metrics: Metrics

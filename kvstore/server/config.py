@@ -40,7 +40,7 @@ from kvstore.server.tls import (
     tls_for_members,
 )
 from kvstore.server.urls import ListenUrl, check_advertised, merge_urls, parse_listen
-from kvstore.store.node.config import NodeConfig
+from kvstore.store.member.config import MemberConfig
 from kvstore.store.statemachine.quota import WHEN_FULL_PERCENT
 
 DEFAULT_QUOTA_BYTES = 2 * 1024**3
@@ -72,7 +72,7 @@ class GrpcConfig:
 class ServerConfig:
     """The complete configuration of a server process."""
 
-    node: NodeConfig
+    member: MemberConfig
     client_urls: tuple[ListenUrl, ...]
     http_urls: tuple[ListenUrl, ...]
     http_on_client_urls: bool
@@ -116,7 +116,7 @@ class ServerConfig:
     @property
     def host(self) -> str:
         """The host name that this member advertises to clients."""
-        return urlsplit(self.node.advertise_client_urls[0]).hostname or ""
+        return urlsplit(self.member.advertise_client_urls[0]).hostname or ""
 
 
 def build_config(settings: Settings) -> ServerConfig:
@@ -131,7 +131,7 @@ def build_config(settings: Settings) -> ServerConfig:
     client_urls = _listen_urls(settings, "listen-client-urls")
     reject_if(not client_urls, "--listen-client-urls must contain at least one URL")
     peer_urls = _listen_urls(settings, "listen-peer-urls")
-    node = _node_config(settings, notes)
+    member = _member_config(settings, notes)
     explicit_http_urls = _listen_urls(settings, "listen-client-http-urls")
     metrics_urls = _listen_urls(settings, "listen-metrics-urls")
     extension_urls = {
@@ -148,28 +148,28 @@ def build_config(settings: Settings) -> ServerConfig:
         **extension_urls,
     }
     _check_distinct(urls_by_flag)
-    http_urls = explicit_http_urls or default_http_urls(client_urls, urls_by_flag, node, notes)
+    http_urls = explicit_http_urls or default_http_urls(client_urls, urls_by_flag, member, notes)
     # Client and peer TLS, for the URLs that require it.
     client_tls = tls_for_clients(
         settings,
         (*client_urls, *http_urls, *metrics_urls, *chain(*extension_urls.values())),
-        node.advertise_client_urls,
-        node.data_dir,
+        member.advertise_client_urls,
+        member.data_dir,
         notes,
     )
     check_plaintext_listeners(settings, urls_by_flag, notes)
     peer_tls = tls_for_members(
         settings,
         peer_urls,
-        node.advertise_peer_urls,
-        node.data_dir,
+        member.advertise_peer_urls,
+        member.data_dir,
         notes,
     )
     if client_tls is None and peer_tls is None:
         notes += limits_without_tls(settings)
-    node = _with_peer_policy(settings, node, client_tls, peer_tls)
+    member = _with_peer_policy(settings, member, client_tls, peer_tls)
     return ServerConfig(
-        node=node,
+        member=member,
         client_urls=client_urls,
         http_urls=http_urls,
         http_on_client_urls=not explicit_http_urls,
@@ -187,11 +187,11 @@ def build_config(settings: Settings) -> ServerConfig:
         root_password=_root_password(settings),
         secrets_key_file=settings.text("secrets-key-file"),
         log=_log_config(settings),
-        origin_policy=_origin_policy(settings, node, notes),
+        origin_policy=_origin_policy(settings, member, notes),
         client_memory_bytes=_number(
             settings,
             "max-client-memory-bytes",
-            max(MIN_LIMIT_BYTES, MEMORY_PER_REQUEST_BYTE * node.max_request_bytes),
+            max(MIN_LIMIT_BYTES, MEMORY_PER_REQUEST_BYTE * member.max_request_bytes),
         ),
         http_writes=settings.flag("http-writes"),
         client_tls=client_tls,
@@ -205,17 +205,17 @@ def build_config(settings: Settings) -> ServerConfig:
 
 def _with_peer_policy(
     settings: Settings,
-    node: NodeConfig,
+    member: MemberConfig,
     client_tls: TlsSettings | None,
     peer_tls: TlsSettings | None,
-) -> NodeConfig:
+) -> MemberConfig:
     """Adds how peers are authenticated, and rejects a peer port that bypasses client TLS."""
     policy = PeerPolicy(
         verifies_peers=peer_tls is not None and peer_tls.demands_certificates,
         allows_unauthenticated=settings.flag("peer-allow-unauthenticated"),
     )
     requires_certificates = client_tls is not None and client_tls.demands_certificates
-    unprotected = policy.unprotected(node.listen_peer_urls)
+    unprotected = policy.unprotected(member.listen_peer_urls)
     reject_if(
         requires_certificates and unprotected,
         f"clients need certificates, but {describe_unprotected(unprotected)}",
@@ -224,7 +224,7 @@ def _with_peer_policy(
         unprotected and (settings.root_password or settings.text("root-password-file")),
         f"the root password enables authentication, but {describe_unprotected(unprotected)}",
     )
-    return replace(node, peer_policy=policy, requires_client_certificates=requires_certificates)
+    return replace(member, peer_policy=policy, requires_client_certificates=requires_certificates)
 
 
 def _datacenter(settings: Settings) -> str:
@@ -248,7 +248,7 @@ def _addresses(settings: Settings, flag: str) -> tuple[ListenUrl, ...]:
     return merge_urls(urls)
 
 
-def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
+def _member_config(settings: Settings, notes: list[str]) -> MemberConfig:
     # The member's name and its directories.
     name = settings.text("name")
     reject_if(not name, "--name must not be empty")
@@ -284,7 +284,7 @@ def _node_config(settings: Settings, notes: list[str]) -> NodeConfig:
     hash_check_s = _seconds(settings, "compact-hash-check-time", 0.0)
     if settings.flag("unsafe-no-fsync"):
         notes.append("--unsafe-no-fsync is enabled: a power failure or host crash can lose data")
-    return NodeConfig(
+    return MemberConfig(
         name=name,
         data_dir=data_dir,
         wal_dir=Path(wal_dir) if wal_dir else None,
@@ -739,8 +739,8 @@ def _check_jwt(origin: str, options: dict[str, str]) -> float:
     return ttl_s
 
 
-def _origin_policy(settings: Settings, node: NodeConfig, notes: list[str]) -> OriginPolicy:
-    urls = (*node.advertise_client_urls, *node.advertise_peer_urls)
+def _origin_policy(settings: Settings, member: MemberConfig, notes: list[str]) -> OriginPolicy:
+    urls = (*member.advertise_client_urls, *member.advertise_peer_urls)
     own_names = filter(None, map(_host, urls))
     return OriginPolicy(allowed_origins(settings, notes), allowed_hosts(settings, notes), own_names)
 
@@ -789,7 +789,7 @@ _PORT_MAX = 65_535
 def default_http_urls(
     client_urls: Sequence[ListenUrl],
     urls_by_flag: Mapping[str, Sequence[ListenUrl]],
-    node: NodeConfig,
+    member: MemberConfig,
     notes: list[str],
 ) -> tuple[ListenUrl, ...]:
     """Returns the default HTTP URLs for the client URLs.
@@ -803,9 +803,9 @@ def default_http_urls(
         reason = f"port {port} is out of range"
         if port <= _PORT_MAX:
             url = client.with_port(port)
-            reason = _conflicting_flag(url, urls_by_flag) or _neighbor_ports(node, client.port).get(
-                port, ""
-            )
+            reason = _conflicting_flag(url, urls_by_flag) or _neighbor_ports(
+                member, client.port
+            ).get(port, "")
             if not reason:
                 if not any(map(url.conflicts_with, urls)):  # as with both 0.0.0.0 and ::
                     urls.append(url)
@@ -826,21 +826,21 @@ def _conflicting_flag(url: ListenUrl, urls_by_flag: Mapping[str, Sequence[Listen
     return ""
 
 
-def _neighbor_ports(node: NodeConfig, client_port: int) -> dict[int, str]:
+def _neighbor_ports(member: MemberConfig, client_port: int) -> dict[int, str]:
     """Returns the ports of other members on this host, each with an explanation.
 
     Only their peer ports are known. Their client ports are assumed to have the same offset from the
     peer port as this member's.
     """
-    listening = {urlsplit(url).port for url in node.listen_peer_urls if _host(url)}
-    own = [urlsplit(url) for url in node.advertise_peer_urls if _host(url)]
+    listening = {urlsplit(url).port for url in member.listen_peer_urls if _host(url)}
+    own = [urlsplit(url) for url in member.advertise_peer_urls if _host(url)]
     ports: dict[int, str] = {}
-    for name, urls in node.initial_cluster.items():
+    for name, urls in member.initial_cluster.items():
         for url in map(urlsplit, urls):
             for own_url in own:
                 # With port translation, the advertised ports reveal nothing about this host.
                 same_host = url.hostname == own_url.hostname and own_url.port in listening
-                if name != node.name and same_host and url.port and own_url.port:
+                if name != member.name and same_host and url.port and own_url.port:
                     for port in (url.port, url.port - own_url.port + client_port):
                         ports[port] = f"port {port} is assumed to belong to member {name}"
     return ports

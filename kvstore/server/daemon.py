@@ -50,9 +50,9 @@ from kvstore.server.shutdown import (
 from kvstore.server.startup import start_grpc_server
 from kvstore.server.systemd import Supervisor
 from kvstore.server.watchdog import Watchdog
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.maintenance.cleanup import cleaning_up
-from kvstore.store.node.node import Node
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.maintenance.cleanup import cleaning_up
+from kvstore.store.member.member import Member
 from kvstore.store.peers.network import TLS_REQUIRED_FRAME, TcpNetwork
 from kvstore.store.storage.errors import StorageError
 
@@ -72,24 +72,24 @@ CALL_GRACE_S = 1.0
 STOP_LIMIT_S = 20.0
 """The timeout for a graceful shutdown."""
 
-MakeNode = Callable[[NodeConfig, Metrics], Node]
+MakeMember = Callable[[MemberConfig, Metrics], Member]
 
 
-def over_tcp(config: NodeConfig, metrics: Metrics, network: TcpNetwork | None = None) -> Node:
-    """Creates a node that connects to its peers over TCP."""
-    return Node(config, metrics, network=network or TcpNetwork())
+def over_tcp(config: MemberConfig, metrics: Metrics, network: TcpNetwork | None = None) -> Member:
+    """Creates a member that connects to its peers over TCP."""
+    return Member(config, metrics, network=network or TcpNetwork())
 
 
 async def run(
     config: ServerConfig,
     log: LogWriter,
-    make_node: MakeNode = over_tcp,
+    make_member: MakeMember = over_tcp,
     watchdog: Watchdog | None = None,
 ) -> int:
     """Runs the server until it is stopped or fails, and returns the exit code.
 
-    A custom `make_node` must set up peer TLS itself. A `watchdog` makes sure that the process exits
-    afterwards, even if a thread hangs.
+    A custom `make_member` must set up peer TLS itself. A `watchdog` makes sure that the process
+    exits afterwards, even if a thread hangs.
     """
     stop_requested = asyncio.Event()
     listen_for_signals(stop_requested, log)
@@ -97,15 +97,15 @@ async def run(
         watchdog.start(stop_requested)
     if config.stop_on_stdin_eof:
         listen_for_eof(stop_requested)
-    server = _Server(config, make_node)
+    server = _Server(config, make_member)
     supervisor = Supervisor(os.environ)
     supervisor.starting()
     # Start, and serve until shutdown is requested or the member stops by itself.
     try:
         if await until(server.start(), stop_requested.wait()):
-            supervisor.ready(f"serving clients as {config.node.name}")
+            supervisor.ready(f"serving clients as {config.member.name}")
             with short_collections():
-                reason = await until(server.node.wait_stopped(), stop_requested.wait())
+                reason = await until(server.member.wait_stopped(), stop_requested.wait())
             code = report_stop(reason)
         else:
             code = ExitCode.STOPPED
@@ -139,12 +139,12 @@ async def run(
 class _Server:
     """A server process. Each step of the startup registers its cleanup with a shutdown stage."""
 
-    node: Node
+    member: Member
     """Created by `start` after the certificates have been loaded."""
 
-    def __init__(self, config: ServerConfig, make_node: MakeNode) -> None:
+    def __init__(self, config: ServerConfig, make_member: MakeMember) -> None:
         self._config = config
-        self._make_node = make_node
+        self._make_member = make_member
         self._metrics = Metrics()
         self._security: Security | None = None
         self._api: GrpcApi | None = None
@@ -154,7 +154,7 @@ class _Server:
         self._client_port = AsyncExitStack()
         self._serving = AsyncExitStack()
         self._components = AsyncExitStack()
-        self._member = AsyncExitStack()
+        self._member_stack = AsyncExitStack()
         self._process = AsyncExitStack()
 
     async def start(self) -> bool:
@@ -173,28 +173,28 @@ class _Server:
         with usage_errors(BadKeyError, "--auth-token: "):
             signed_tokens(config.logins)
         ports = startup.bind_ports(config, self._process.enter_context(ExitStack()))
-        startup.prepare_directory(config.node.data_dir)
+        startup.prepare_directory(config.member.data_dir)
         self._security = await startup.open_security(config, self._process)
         if self._security is not None:
             self._metrics.registry.register(self._security)
         cipher = await startup.open_cipher(config.secrets_key_file)
-        self.node = node = self._create_node()
-        startup.record_crashes(config.node.data_dir)
+        self.member = member = self._create_member()
+        startup.record_crashes(config.member.data_dir)
         # Starting the member can take hours, so serve HTTP probes meanwhile.
         probed, tls = [*ports.http, *ports.metrics], self._tls_acceptor("http")
-        async with serving_probes(probed, tls, config.origin_policy, lambda: node.waits_for):
-            await startup.start_node(node, config)
-        self._member.push_async_callback(node.stop)
-        startup.record_crashes(config.node.data_dir)
+        async with serving_probes(probed, tls, config.origin_policy, lambda: member.waits_for):
+            await startup.start_member(member, config)
+        self._member_stack.push_async_callback(member.stop)
+        startup.record_crashes(config.member.data_dir)
         # A failed member no longer responds, so abort the rest of the startup if it fails.
-        if not await until(self._serve(ports, cipher), node.wait_stopped()):
-            reason = await node.wait_stopped()
+        if not await until(self._serve(ports, cipher), member.wait_stopped()):
+            reason = await member.wait_stopped()
             raise ServerStopError(report_stop(reason), reason.message)
         return True
 
     async def _serve(self, ports: Ports, cipher: SecretCipher | None) -> bool:
         """Starts the components, waits until the member can serve, and opens the ports."""
-        config, node = self._config, self.node
+        config, member = self._config, self.member
         context = self._build_core(ports, cipher)
         api = context.api
         api.table.slow_requests.threshold_s = config.slow_request_s
@@ -202,26 +202,26 @@ class _Server:
             if running := component(context):
                 await self._components.enter_async_context(running)
         await self._components.enter_async_context(
-            cleaning_up(node, api.authenticator.discard_expired_tokens)
+            cleaning_up(member, api.authenticator.discard_expired_tokens)
         )
         if audit_log := api.authenticator.audit_log:
             self._process.callback(audit_log.close)
         if config.extensive_metrics:
             api.table.enable_histograms()
 
-        await startup.catch_up(node, config, ports, self._tls_acceptor("http"))
-        await startup.wait_for_leader(node, config.ready_timeout_s)
-        await startup.wait_until_published(node, config.ready_timeout_s)
-        if node.leader_id:
+        await startup.catch_up(member, config, ports, self._tls_acceptor("http"))
+        await startup.wait_for_leader(member, config.ready_timeout_s)
+        await startup.wait_until_published(member, config.ready_timeout_s)
+        if member.leader_id:
             await api.authenticator.start()
-        await node.maintenance.protection.enforce()
-        if config.node.initial_corrupt_check:
-            await startup.check_corruption(node)
+        await member.maintenance.protection.enforce()
+        if config.member.initial_corrupt_check:
+            await startup.check_corruption(member)
 
         if config.root_password:
-            startup.report_authentication(node)
-        if (request := config.node.data_dir / root_password.FILE_NAME).exists():
-            resetting = root_password.reset(node, request, config.logins.bcrypt_cost)
+            startup.report_authentication(member)
+        if (request := config.member.data_dir / root_password.FILE_NAME).exists():
+            resetting = root_password.reset(member, request, config.logins.bcrypt_cost)
             self._components.callback(asyncio.create_task(resetting).cancel)
 
         http = HttpServers(config, context)
@@ -237,14 +237,14 @@ class _Server:
         for each in context.while_serving:
             await self._serving.enter_async_context(each)
         opening = http.open(ports)
-        await startup.wait_for_learner(node)
+        await startup.wait_for_learner(member)
         await asyncio.wait((opening,))
 
         # Exclude the long-lived objects created during startup from garbage collection.
         gc.collect()
         gc.freeze()
         addresses = {"addresses": grpc_addresses, **ports.addresses()}
-        _LOG.info(READY_LINE, extra={**addresses, "has_leader": bool(node.leader_id)})
+        _LOG.info(READY_LINE, extra={**addresses, "has_leader": bool(member.leader_id)})
         return True
 
     async def stop(self, *, grace_s: float) -> None:
@@ -257,36 +257,36 @@ class _Server:
             self._client_port,
             self._serving,
             self._components,
-            self._member,
+            self._member_stack,
             self._process,
         ):
             await stage.aclose()
 
     @property
     def is_closing_files(self) -> bool:
-        has_started = hasattr(self, "node") and hasattr(self.node, "status")
-        return has_started and self.node.status.is_closing_files
+        has_started = hasattr(self, "member") and hasattr(self.member, "status")
+        return has_started and self.member.status.is_closing_files
 
-    def _create_node(self) -> Node:
+    def _create_member(self) -> Member:
         config, metrics, security = self._config, self._metrics, self._security
-        if self._make_node is not over_tcp or security is None or config.peer_tls is None:
-            return self._make_node(config.node, metrics)
+        if self._make_member is not over_tcp or security is None or config.peer_tls is None:
+            return self._make_member(config.member, metrics)
         network = TcpNetwork(
             server_tls=security.members(TLS_REQUIRED_FRAME), client_tls=security.dialer()
         )
-        return over_tcp(config.node, metrics, network)
+        return over_tcp(config.member, metrics, network)
 
     def _build_core(self, ports: Ports, cipher: SecretCipher | None) -> ComponentContext:
         """Builds the registry and the API on top of the member."""
         config = self._config
-        registry = Registry(self.node, config.check_networks, config.check_methods)
-        self._member.push_async_callback(registry.stop)
+        registry = Registry(self.member, config.check_networks, config.check_methods)
+        self._member_stack.push_async_callback(registry.stop)
         registry.start()
-        self._api = api = build_api(self.node, registry.service, config.logins, cipher)
+        self._api = api = build_api(self.member, registry.service, config.logins, cipher)
         self._metrics.registry.register(CatalogCollector(registry.catalog))
         sides = filter(None, (config.client_tls, config.peer_tls))
         context = ComponentContext(
-            self.node,
+            self.member,
             registry,
             api,
             self._metrics,
@@ -309,7 +309,7 @@ class _Server:
     async def _drain(self, grpc: Http2Transport) -> None:
         # Reject the writes that still have no leader while their clients are still connected.
         reject_timer = asyncio.get_running_loop().call_later(
-            self._grace_s / 2, self.node.cluster.reject_leaderless_writes
+            self._grace_s / 2, self.member.cluster.reject_leaderless_writes
         )
         await grpc.stop(self._grace_s)
         reject_timer.cancel()
@@ -331,11 +331,11 @@ def _log_startup(config: ServerConfig) -> None:
             "python": platform.python_version(),
             "build": build(),
             "event_loop": type(asyncio.get_running_loop()).__module__.partition(".")[0],
-            "member": config.node.name,
-            "data_dir": str(config.node.data_dir),
-            "listen_peer_urls": list(config.node.listen_peer_urls),
+            "member": config.member.name,
+            "data_dir": str(config.member.data_dir),
+            "listen_peer_urls": list(config.member.listen_peer_urls),
             "listen_client_urls": [url.text for url in config.client_urls],
-            "initial_cluster_state": config.node.initial_cluster_state,
+            "initial_cluster_state": config.member.initial_cluster_state,
         },
     )
     for note in config.notes:

@@ -98,7 +98,7 @@ async def _serving(settings: DnsSettings, context: ComponentContext) -> AsyncIte
         await server.start(context.dns_sockets.udp, context.dns_sockets.tcp)
         # DNS clients cannot acknowledge a change.
         ttl_tracker = server.responder.ttl_tracker
-        if context.node.kv.start_revision > 1:
+        if context.member.kv.start_revision > 1:
             ttl_tracker.assume_all(settings.ttl_s)
         context.registry.service.subscribers.non_acking["dns"] = ttl_tracker.clients
         yield

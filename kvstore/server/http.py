@@ -26,7 +26,7 @@ from kvstore.security.settings import TlsWrapper
 from kvstore.server.binding import Listener, Ports, tls_wrapper
 from kvstore.server.component import ComponentContext
 from kvstore.server.config import ServerConfig
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 
 if TYPE_CHECKING:
     from aiohttp.typedefs import Handler
@@ -117,30 +117,30 @@ class HttpServers:
         from kvstore.frontends.http.collectors import (
             AccountCollector,
             HealthCollector,
-            NodeCollector,
+            MemberCollector,
             OsCollector,
             PortsCollector,
         )
         from kvstore.frontends.http.health import HealthChecks
         from kvstore.frontends.http.server import HttpServer
 
-        config, node, metrics = self._config, self._context.node, self._context.metrics
+        config, member, metrics = self._config, self._context.member, self._context.metrics
         for collector in (
             self._context.api.collector,
-            NodeCollector(node),
+            MemberCollector(member),
             HealthCollector(metrics),
             OsCollector(),
             PortsCollector(),
-            AccountCollector(node),
+            AccountCollector(member),
         ):
             metrics.registry.register(collector)
-        request_s = 5.0 + 2 * config.node.election_ms / 1000
-        checks = HealthChecks(node, metrics, request_s)
+        request_s = 5.0 + 2 * config.member.election_ms / 1000
+        checks = HealthChecks(member, metrics, request_s)
         extra_handlers = [handler for each in self._routes for handler in each.handlers]
         main_server, metrics_server = (
             HttpServer(
                 make_app(
-                    node,
+                    member,
                     metrics,
                     checks,
                     policy=config.origin_policy,
@@ -176,7 +176,7 @@ def http_context(config: ServerConfig, registry: Registry, api: GrpcApi) -> Serv
     from kvstore.frontends.http.context import ServerContext
 
     return ServerContext(
-        registry.node,
+        registry.member,
         registry.service,
         InProcessCalls(api.table),
         HttpAuthenticator(api.authenticator),
@@ -273,15 +273,15 @@ def serving_probes(
     tls: TlsWrapper | None,
     policy: OriginPolicy,
     waits_for: Callable[[], str],
-    node: Node | None = None,
+    member: Member | None = None,
 ) -> contextlib.AbstractAsyncContextManager[None]:
     """Serves health probes on the bound sockets while the context is active, and leaves them open.
 
     An initial member may wait hours for its peers, and a large store may need a rebuild. Liveness
-    probes must pass meanwhile, so that the process is not killed. If a started `node` is given,
+    probes must pass meanwhile, so that the process is not killed. If a started `member` is given,
     /metrics is served too.
     """
-    return in_background(lambda: _serve_probes(listeners, tls, policy, waits_for, node), "probes")
+    return in_background(lambda: _serve_probes(listeners, tls, policy, waits_for, member), "probes")
 
 
 async def _serve_probes(
@@ -289,14 +289,14 @@ async def _serve_probes(
     tls: TlsWrapper | None,
     policy: OriginPolicy,
     waits_for: Callable[[], str],
-    node: Node | None,
+    member: Member | None,
 ) -> None:
     await asyncio.sleep(_QUICK_START_S)
     await load("kvstore.frontends.http.server", "kvstore.frontends.http.app")
     from kvstore.frontends.http.app import make_starting_app
     from kvstore.frontends.http.server import HttpServer
 
-    server = HttpServer(make_starting_app(policy, waits_for, node))
+    server = HttpServer(make_starting_app(policy, waits_for, member))
     try:
         await server.prepare()
         # Serve on duplicates of the sockets. After these are closed, new connections wait in the

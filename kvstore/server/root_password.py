@@ -18,7 +18,7 @@ from kvstore.errors import USER_EXISTS, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.security.passwords import Passwords
 from kvstore.server.exits import ExitCode, ServerStopError
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
 from kvstore.store.statemachine.auth.principal import MEMBER
 from kvstore.store.statemachine.auth.state import ROOT
@@ -31,12 +31,12 @@ FILE_NAME: Final = "reset-root-password"
 _RETRY_S: Final = 1.0
 
 
-def was_ever_enabled(node: Node) -> bool:
+def was_ever_enabled(member: Member) -> bool:
     """Returns whether this member knows that authentication is enabled, or has been disabled."""
-    return node.users.state.enabled or node.users.state.since > 0
+    return member.users.state.enabled or member.users.state.since > 0
 
 
-async def enable_authentication(node: Node, password: str, bcrypt_cost: int) -> None:
+async def enable_authentication(member: Member, password: str, bcrypt_cost: int) -> None:
     """Enables authentication as soon as there is a quorum, unless it has ever been enabled.
 
     Several members may do this at once, and any of them may stop halfway. Raises ServerStopError.
@@ -44,27 +44,27 @@ async def enable_authentication(node: Node, password: str, bcrypt_cost: int) -> 
     hashed = await Passwords(bcrypt_cost).hash(password, ROOT)
     while True:
         try:
-            await node.linearize()
-            if was_ever_enabled(node):
+            await member.linearize()
+            if was_ever_enabled(member):
                 return
-            await _enable(node, hashed)
+            await _enable(member, hashed)
         except EtcdError as error:
             detach(error)
             # Another member may have been faster.
-            if error != USER_EXISTS and not was_ever_enabled(node):
+            if error != USER_EXISTS and not was_ever_enabled(member):
                 _LOG.warning("authentication is not enabled yet: %s; retrying", error)
                 await asyncio.sleep(_RETRY_S)
 
 
-async def _enable(node: Node, hashed: str) -> None:
-    await node.maintenance.features.demand(AUTH)
+async def _enable(member: Member, hashed: str) -> None:
+    await member.maintenance.features.demand(AUTH)
 
     async def change(kind: AuthChange, request: Message) -> None:
         # Without a principal, the change is rejected if authentication has been enabled meanwhile.
         payload = change_payload(kind, request.SerializeToString())
-        await node.write_async(CommandKind.AUTH_CHANGE, payload)
+        await member.write_async(CommandKind.AUTH_CHANGE, payload)
 
-    user = node.users.state.users.get(ROOT)
+    user = member.users.state.users.get(ROOT)
     if user is None:
         addition = rpc_pb2.AuthUserAddRequest(name=ROOT, hashedPassword=hashed)
         await change(AuthChange.USER_ADD, addition)
@@ -82,11 +82,11 @@ async def _enable(node: Node, hashed: str) -> None:
     _LOG.info("enabled authentication with the initial root password")
 
 
-async def reset(node: Node, path: Path, bcrypt_cost: int) -> None:
+async def reset(member: Member, path: Path, bcrypt_cost: int) -> None:
     """Gives root the password in a file, as soon as there is a quorum, and removes the file."""
     try:
         password = await asyncio.to_thread(_read, path)
-        await _change(node, await Passwords(bcrypt_cost).hash(password, FILE_NAME))
+        await _change(member, await Passwords(bcrypt_cost).hash(password, FILE_NAME))
     except (OSError, ValueError, EtcdError) as error:
         _LOG.error("cannot reset the root password from %s: %s", path, error)
     else:
@@ -108,18 +108,18 @@ def _read(path: Path) -> str:
     return password
 
 
-async def _change(node: Node, hashed: str) -> None:
+async def _change(member: Member, hashed: str) -> None:
     request = rpc_pb2.AuthUserChangePasswordRequest(name=ROOT, hashedPassword=hashed)
     while True:
         try:
-            await node.linearize()
-            user = node.users.state.users.get(ROOT)
+            await member.linearize()
+            user = member.users.state.users.get(ROOT)
             if user is None:
                 raise ValueError("the cluster has no user root; check --data-dir")
             if user.no_password:
                 raise ValueError("root has no password; issue a new client certificate for it")
             change = AuthChange.USER_CHANGE_PASSWORD
-            await node.users.change(change, request.SerializeToString(), MEMBER)
+            await member.users.change(change, request.SerializeToString(), MEMBER)
             return
         except EtcdError as error:
             _LOG.warning("the root password is not reset yet: %s; retrying", error)

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from kvstore.server.exits import ExitCode
 from kvstore.server.logging import LogWriter
-from kvstore.store.node.errors import (
+from kvstore.store.member.errors import (
     ConfigurationError,
     DataDirUnusableError,
     ForeignDataDirError,

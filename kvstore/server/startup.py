@@ -34,8 +34,8 @@ from kvstore.server.exits import ExitCode, ServerStopError, usage_errors
 from kvstore.server.http import serving_probes
 from kvstore.server.shutdown import startup_code
 from kvstore.server.urls import ListenUrl, merge_urls, parse_listen
-from kvstore.store.node.errors import StartupError
-from kvstore.store.node.node import Node
+from kvstore.store.member.errors import StartupError
+from kvstore.store.member.member import Member
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.layout import Layout
 
@@ -59,7 +59,7 @@ _WAS_HANDLING_FAULTS: Final = faulthandler.is_enabled()
 def check_ports(config: ServerConfig) -> None:
     """Checks that the gRPC and peer ports can be bound, to fail before joining the cluster."""
     check_free(config.client_urls, "listen-client-urls")
-    check_free(merge_urls(map(parse_listen, config.node.listen_peer_urls)), "listen-peer-urls")
+    check_free(merge_urls(map(parse_listen, config.member.listen_peer_urls)), "listen-peer-urls")
 
 
 def bind_ports(config: ServerConfig, stack: ExitStack) -> Ports:
@@ -137,14 +137,14 @@ async def open_cipher(path: str) -> SecretCipher | None:
 # ---- the member ----------------------------------------------------------------------------------
 
 
-async def start_node(node: Node, config: ServerConfig) -> None:
+async def start_member(member: Member, config: ServerConfig) -> None:
     """Opens the data directory and joins the cluster."""
     try:
-        await node.start()
+        await member.start()
     except (StartupError, StorageError) as error:
         raise ServerStopError(startup_code(error), str(error)) from error
     except OSError as error:
-        peers = ", ".join(config.node.listen_peer_urls)
+        peers = ", ".join(config.member.listen_peer_urls)
         raise ServerStopError(
             ExitCode.FAILED,
             f"cannot listen for peers on {peers}: {error.strerror or error} (--listen-peer-urls)",
@@ -164,19 +164,19 @@ def record_crashes(data_dir: Path) -> None:
         _LOG.warning("cannot record crashes in %s: %s", error.filename, error.strerror)
 
 
-async def check_corruption(node: Node) -> None:
+async def check_corruption(member: Member) -> None:
     """Aborts the startup if this member's data differs from that of its peers."""
-    differing = await node.maintenance.corruption_checker.differing()
+    differing = await member.maintenance.corruption_checker.differing()
     if differing:
-        await node.maintenance.corruption_checker.resolve()
-        if node.stopped:  # A majority has outvoted this member, and the next start repairs it.
-            raise ServerStopError(ExitCode.CORRUPT, (await node.wait_stopped()).message)
+        await member.maintenance.corruption_checker.resolve()
+        if member.stopped:  # A majority has outvoted this member, and the next start repairs it.
+            raise ServerStopError(ExitCode.CORRUPT, (await member.wait_stopped()).message)
         raise ServerStopError(
             ExitCode.CORRUPT,
             "InitialCorruptCheck failed: this member's data differs from that of "
             f"{', '.join(f'{each:x}' for each in differing)}, and no majority agrees with "
             "it. If the other members agree with each other (see `kvstore endpoint hashkv`), "
-            f"replace this member: run `kvstore member replace {node.member_id:x}` on "
+            f"replace this member: run `kvstore member replace {member.member_id:x}` on "
             "another member's host and follow the instructions.",
         )
 
@@ -187,17 +187,19 @@ async def check_corruption(node: Node) -> None:
 # state is durable, so the same check works after a restart and needs no quorum.
 
 
-def has_data(node: Node) -> bool:
+def has_data(member: Member) -> bool:
     """Returns whether the member has caught up at least once."""
-    own = node.machine.members.get(node.member_id)
-    return own is not None and bool(own.client_urls) and not node.status.repairing
+    own = member.machine.members.get(member.member_id)
+    return own is not None and bool(own.client_urls) and not member.status.repairing
 
 
-async def catch_up(node: Node, config: ServerConfig, ports: Ports, tls: TlsWrapper | None) -> None:
+async def catch_up(
+    member: Member, config: ServerConfig, ports: Ports, tls: TlsWrapper | None
+) -> None:
     """Serves only probes and metrics until the member has caught up for the first time, and has
     applied its initial root password."""
-    needs_authentication = config.root_password and not root_password.was_ever_enabled(node)
-    if has_data(node) and not needs_authentication:
+    needs_authentication = config.root_password and not root_password.was_ever_enabled(member)
+    if has_data(member) and not needs_authentication:
         return
     with ExitStack() as temporary:
         # Probes may use the client ports too. The gRPC server binds them again afterwards.
@@ -205,23 +207,23 @@ async def catch_up(node: Node, config: ServerConfig, ports: Ports, tls: TlsWrapp
         client = bind_listeners(urls, "listen-client-urls", temporary)
         listeners = [*ports.http, *ports.metrics, *client]
         async with serving_probes(
-            listeners, tls, config.origin_policy, partial(_waits_for, node), node
+            listeners, tls, config.origin_policy, partial(_waits_for, member), member
         ):
-            await wait_for_data(node)
+            await wait_for_data(member)
             if needs_authentication:
                 cost = config.logins.bcrypt_cost
-                await root_password.enable_authentication(node, config.root_password, cost)
+                await root_password.enable_authentication(member, config.root_password, cost)
 
 
-def _waits_for(node: Node) -> str:
-    if has_data(node):
+def _waits_for(member: Member) -> str:
+    if has_data(member):
         return ENABLING_AUTHENTICATION
-    return REPAIRING if node.status.repairing else CATCHING_UP
+    return REPAIRING if member.status.repairing else CATCHING_UP
 
 
-def report_authentication(node: Node) -> None:
+def report_authentication(member: Member) -> None:
     """Logs what has become of the initial root password."""
-    if node.users.state.enabled:
+    if member.users.state.enabled:
         _LOG.info("authentication is enabled; only `kvstore user passwd` changes root's password")
     else:
         _LOG.warning(
@@ -230,18 +232,18 @@ def report_authentication(node: Node) -> None:
         )
 
 
-async def wait_for_data(node: Node) -> None:
+async def wait_for_data(member: Member) -> None:
     """Waits for `has_data` without a timeout, because an empty response is worse than none."""
-    notice = asyncio.get_running_loop().call_later(_LOG_AFTER_S, _LOG.info, _waits_for(node))
+    notice = asyncio.get_running_loop().call_later(_LOG_AFTER_S, _LOG.info, _waits_for(member))
     try:
-        await poll_until(lambda: has_data(node), POLL_S)
+        await poll_until(lambda: has_data(member), POLL_S)
     finally:
         notice.cancel()
 
 
-async def wait_for_leader(node: Node, timeout_s: float) -> None:
+async def wait_for_leader(member: Member, timeout_s: float) -> None:
     """Waits for a leader, with a timeout, because serializable reads work without one."""
-    if not await poll_until(lambda: node.leader_id, POLL_S, timeout_s):
+    if not await poll_until(lambda: member.leader_id, POLL_S, timeout_s):
         _LOG.warning(
             "no leader after %g s: serving anyway; writes and linearizable reads will fail until "
             "more members are up",
@@ -249,22 +251,22 @@ async def wait_for_leader(node: Node, timeout_s: float) -> None:
         )
 
 
-async def wait_until_published(node: Node, timeout_s: float) -> None:
+async def wait_until_published(member: Member, timeout_s: float) -> None:
     """Waits until the member list has this member's current name and client URLs.
 
     They may have changed since the last start. Publishing them needs a leader.
     """
     if not await poll_until(
-        lambda: not node.leader_id or node.maintenance.published, POLL_S, timeout_s
+        lambda: not member.leader_id or member.maintenance.published, POLL_S, timeout_s
     ):
         _LOG.warning("client URLs not published after %g s: serving anyway", timeout_s)
 
 
-async def wait_for_learner(node: Node) -> None:
+async def wait_for_learner(member: Member) -> None:
     """Waits until a learner has caught up, so that it can be promoted once it reports readiness."""
-    while node.cluster.is_learner:
+    while member.cluster.is_learner:
         try:
-            await node.maintenance.staleness.confirm()
+            await member.maintenance.staleness.confirm()
         except EtcdError as error:
             detach(error)
             await asyncio.sleep(POLL_S)

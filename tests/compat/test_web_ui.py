@@ -15,7 +15,7 @@ import pytest
 from kvstore import __version__
 from kvstore.model.instances import Status
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
-from kvstore.store.node.users import MEMBER
+from kvstore.store.member.users import MEMBER
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import in_real_time
 from tests.support.in_process.frontend_users import Users
@@ -27,7 +27,7 @@ from tests.support.ui.browser import Tab, browser
 from tests.support.ui.shop import open_shop, wall_clock
 from tests.support.ui.site import site
 from tests.unit.registry.cluster import payment, register
-from tests.unit.store.node.nodes import get, put
+from tests.unit.store.member.nodes import get, put
 
 pytestmark = [pytest.mark.integration, pytest.mark.compat]
 
@@ -55,7 +55,7 @@ async def test_live_updates_and_markup_escaping(tmp_path: Path) -> None:
         await tab.until("document.querySelector('h1')?.innerText == 'No services yet'")
         registry = await frontends.world.leader()
         unhealthy, healthy = payment(1, ttl_s=60, version=MARKUP), payment(2, ttl_s=60)
-        await register(registry.node, payment(3, ttl_s=60, service="audit"), unhealthy, healthy)
+        await register(registry.member, payment(3, ttl_s=60, service="audit"), unhealthy, healthy)
         await tab.until("document.querySelector('h1').innerText == 'All 2 services are healthy'")
         output = {"name": "ready", "output": MARKUP, "checked_at": "2026-01-01T12:00:00Z"}
         await registry.service.check_result(unhealthy.name, Status.DOWN, output, MARKUP)
@@ -82,7 +82,7 @@ async def test_status_of_routes_is_shown_and_refreshed(tmp_path: Path) -> None:
     async def store(kind: str, manifest: dict[str, Any]) -> None:
         key = f"/kvstore/mesh/{kind}/shop/{manifest['metadata']['name']}"
         await put(
-            (await frontends.world.leader()).node, key.encode(), json.dumps(manifest).encode()
+            (await frontends.world.leader()).member, key.encode(), json.dumps(manifest).encode()
         )
 
     async with site(tmp_path) as frontends:
@@ -134,7 +134,7 @@ async def test_every_view_with_few_and_many_services(tmp_path: Path, services: i
     require("chromium")
     async with site(tmp_path) as frontends:
         registry = await frontends.world.leader()
-        node, service = registry.node, registry.service
+        node, service = registry.member, registry.service
         await put(node, b"greeting", MARKUP.encode())
         expected = [
             payment(number, ttl_s=3600, service=f"s-{at}", zone=MARKUP)
@@ -240,7 +240,7 @@ async def test_view_history_and_take_instance_out_of_service(tmp_path: Path) -> 
 async def test_writing_keys_requires_confirmation_and_permission(tmp_path: Path) -> None:
     require("chromium")
     async with site(tmp_path) as frontends:
-        node = (await frontends.world.leader()).node
+        node = (await frontends.world.leader()).member
         for key in (b"config/a", b"config/b?#%/c", b"config/\xff\xfe"):
             await put(node, key, b'{"big": 12345678901234567890}')
         users = Users(frontends)
@@ -318,7 +318,7 @@ async def test_writes_change_only_what_the_user_changed(tmp_path: Path) -> None:
 
     async with site(tmp_path) as frontends:
         registry = await frontends.world.leader()
-        node = registry.node
+        node = registry.member
         lease = 7
         grant = LeaseGrantRequest(ID=lease, TTL=600).SerializeToString()
         await node.write_async(CommandKind.LEASE_GRANT, grant, MEMBER)
@@ -458,7 +458,7 @@ async def test_open_ui_misses_no_update_and_detects_enabled_auth(tmp_path: Path)
         users = Users(frontends)
         await users.enable()
         registry = await frontends.world.leader()
-        await register(registry.node, payment(1, ttl_s=60))
+        await register(registry.member, payment(1, ttl_s=60))
         await tab.until("document.activeElement?.name == 'user'")
         tab.console_errors.clear()  # caused by the 401 responses
 
@@ -467,7 +467,7 @@ async def test_open_ui_misses_no_update_and_detects_enabled_auth(tmp_path: Path)
 async def test_keys_that_a_url_cannot_name(tmp_path: Path) -> None:
     require("chromium")
     async with site(tmp_path) as frontends, open_ui(frontends, "keys") as tab:
-        await put((await frontends.world.leader()).node, b"a/../b", b"the value")
+        await put((await frontends.world.leader()).member, b"a/../b", b"the value")
         texts = {"..": "cannot contain", "k" * 9_000: "too long", "a/../b": "the value"}
         for key, text in texts.items():
             await tab.run(f"location.hash = '#/keys/{key}'")

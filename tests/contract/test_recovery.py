@@ -194,7 +194,7 @@ def salvage(lost: Lost, directory: Path):
 
 
 def force(lost: Lost, directory: Path):
-    """For a survivor that lags, see tests/unit/store/node/data/test_forced_history.py."""
+    """For a survivor that lags, see tests/unit/store/member/data/test_forced_history.py."""
     return _started(directory, lost.data_dir, "--force-new-cluster")
 
 

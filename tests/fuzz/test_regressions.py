@@ -40,8 +40,8 @@ from kvstore.pb.names import alarm_name
 from kvstore.server.config import build_config
 from kvstore.server.local_ports import LayoutError, choose_layout
 from kvstore.server.settings import UsageError, read_settings
-from kvstore.store.node.leases.calls import LeaseCalls
-from kvstore.store.node.peer_rpc import (
+from kvstore.store.member.leases.calls import LeaseCalls
+from kvstore.store.member.peer_rpc import (
     MALFORMED_RESPONSE,
     RENEW,
     PeerRpcClient,
@@ -50,7 +50,7 @@ from kvstore.store.node.peer_rpc import (
     integers_of,
     serve_call,
 )
-from kvstore.store.node.timing import Timing
+from kvstore.store.member.timing import Timing
 from kvstore.store.statemachine import command
 from kvstore.store.statemachine.alarms import load_alarms
 from kvstore.store.statemachine.command import CommandError, CommandKind, encode

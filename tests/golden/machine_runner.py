@@ -71,7 +71,7 @@ from kvstore.store.statemachine import (
     BatchItem,
     CommandKind,
     ConfContext,
-    Member,
+    MemberRecord,
     StateMachineConfig,
     batch_payload,
     cost_bytes,
@@ -487,7 +487,7 @@ class Script:
     def _change(
         self, kind: ConfChangeKind, number: str, urls: tuple[str, ...], *, promote: bool = False
     ) -> Iterator[str]:
-        member = Member(int(number), peer_urls=urls)
+        member = MemberRecord(int(number), peer_urls=urls)
         context = ConfContext(5, member, promote).encode()
         result = self.bench.apply(ConfChange(kind, int(number), context))
         verdict = "valid" if result.conf_valid else f"refused {result.error}"

@@ -19,7 +19,7 @@ from kvstore.cli.printers import Printer
 from kvstore.client.values import EndpointHealth
 from kvstore.pb import auth_pb2, kv_pb2, tokens_pb2
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.store.node.data.restore import SnapshotStatus
+from kvstore.store.member.data.restore import SnapshotStatus
 from tests.golden.runner import check
 
 FILES = sorted((Path(__file__).parent / "cli").glob("*.txt"))

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.process]
 SERVER = """
 from kvstore.cli.main import main
 from kvstore.extensions.consul import limits
-from kvstore.store.node.maintenance import cleanup
+from kvstore.store.member.maintenance import cleanup
 cleanup._FIRST_DELAY_S = cleanup._INTERVAL_S = 0.2
 limits.ACL_TOKEN_TTLS_MS = range(1000)
 limits.ACL_SWEEP_MS = 10**15  # writes remove no tokens

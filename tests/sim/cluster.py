@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.statemachine import Member
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.statemachine import MemberRecord
 from raft.types import Role
 from tests.sim.clock import Clock
 from tests.sim.networking.network import SimNetwork
@@ -21,9 +21,11 @@ def url_of(name: str) -> str:
     return f"http://{name}:2380"
 
 
-def config_of(params: Params, name: str, cluster: list[str], *, joins: bool = False) -> NodeConfig:
+def config_of(
+    params: Params, name: str, cluster: list[str], *, joins: bool = False
+) -> MemberConfig:
     """Returns a member's configuration. `cluster` lists all members, including this one."""
-    return NodeConfig(
+    return MemberConfig(
         name=name,
         data_dir=Path("/sim") / name,
         listen_peer_urls=(url_of(name),),
@@ -70,7 +72,7 @@ class Cluster:
         self._host_count += 1
         return f"n{self._host_count}"
 
-    def add_host(self, config: NodeConfig) -> Process:
+    def add_host(self, config: MemberConfig) -> Process:
         """Adds a host with an empty disk, without starting its process."""
         rate = self._rng.pick(self.params.clock_rates_percent)
         uptime_s = 1.0 + self._rng.below(1_000_000) / 1_000
@@ -99,7 +101,7 @@ class Cluster:
         leaders = [p for p in self.live() if p.core.is_leader]
         return max(leaders, key=lambda p: p.core.term, default=None)
 
-    def members(self) -> dict[int, Member]:
+    def members(self) -> dict[int, MemberRecord]:
         """Returns the membership according to the live process with the highest applied index."""
         live = self.live()
         if not live:

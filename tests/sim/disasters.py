@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 from unittest.mock import patch
 
-from kvstore.store.node.data import restore
-from kvstore.store.node.data.directory import MemberFiles
+from kvstore.store.member.data import restore
+from kvstore.store.member.data.member_files import MemberFiles
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage.errors import CopyCanceledError, StorageError
 from tests.sim.checks.history_checks import EndedCluster

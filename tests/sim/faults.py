@@ -607,7 +607,7 @@ class Faults:
 
         async def update(process: Process) -> None:
             with suppress(EtcdError):
-                await process.node.cluster.update(process.member_id, (url_of(process.name),))
+                await process.member.cluster.update(process.member_id, (url_of(process.name),))
 
         def await_successor() -> None:
             successor = self.cluster.leader()

@@ -8,8 +8,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from kvstore.store.node.data.snapshot_process import describe
-from kvstore.store.node.threads import Report
+from kvstore.store.member.data.snapshot_process import describe
+from kvstore.store.member.worker import Report
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.snapshot_stream import FramedImage
 from kvstore.store.storage.store import TableSpec
@@ -54,7 +54,7 @@ class MemoryImage:
 
 
 class SimHost:
-    """Implements `kvstore.store.node.host.Host` for one process incarnation."""
+    """Implements `kvstore.store.member.host.Host` for one process incarnation."""
 
     def __init__(self, process: Process, session: DiskSession) -> None:
         self._process = process

@@ -24,16 +24,16 @@ from kvstore.registry.catalog import CatalogEntry as InstanceEntry
 from kvstore.registry.health.expiry import ExpiryManager
 from kvstore.registry.health.self_preservation import SelfPreservation
 from kvstore.registry.watch.feeds import Feed
-from kvstore.store.node.data import log_repair
-from kvstore.store.node.data.directory import MemberFiles
-from kvstore.store.node.data.free_space import DiskMonitor
-from kvstore.store.node.kv import KeyValues
-from kvstore.store.node.leases.calls import LeaseCalls, Renewal
-from kvstore.store.node.leases.stalls import StallHistory
-from kvstore.store.node.member import MemberCore
-from kvstore.store.node.membership.join_check import JoinChecker
-from kvstore.store.node.membership.propagation import MembershipPropagation
-from kvstore.store.node.transport import JoinState, JoinStatus
+from kvstore.store.member.core import MemberCore
+from kvstore.store.member.data import log_repair
+from kvstore.store.member.data.disk_monitor import DiskMonitor
+from kvstore.store.member.data.member_files import MemberFiles
+from kvstore.store.member.key_values import KeyValues
+from kvstore.store.member.leases.calls import LeaseCalls, Renewal
+from kvstore.store.member.leases.stalls import StallHistory
+from kvstore.store.member.membership.join_checker import JoinChecker
+from kvstore.store.member.membership.propagation import MembershipPropagation
+from kvstore.store.member.transport import JoinState, JoinStatus
 from kvstore.store.statemachine import handlers, machine
 from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
 from kvstore.store.statemachine.auth.state import AuthState
@@ -288,9 +288,9 @@ def _expires_by_wall_clock() -> Patches:
     tick = ExpiryManager._tick
 
     def by_the_wall(self: Any) -> None:
-        wall_s = self._node.wall_ms() / 1000
-        self.__dict__.setdefault("_apart_s", self._node.clock() - wall_s)
-        with patch.object(self._node, "clock", lambda: wall_s + self._apart_s):
+        wall_s = self._member.wall_ms() / 1000
+        self.__dict__.setdefault("_apart_s", self._member.clock() - wall_s)
+        with patch.object(self._member, "clock", lambda: wall_s + self._apart_s):
             tick(self)
 
     return [patch.object(ExpiryManager, "_tick", by_the_wall)]
@@ -302,8 +302,8 @@ def _new_leaders_do_not_renew() -> Patches:
 
     def long_silent(self: Any, entry: InstanceEntry) -> None:
         lived_s = entry.instance.ttl_s if self._preparing and entry.instance is not None else 0
-        now = self._node.clock() - lived_s
-        with patch.object(self._node, "clock", lambda: now):
+        now = self._member.clock() - lived_s
+        with patch.object(self._member, "clock", lambda: now):
             track(self, entry)
 
     return [patch.object(ExpiryManager, "_track", long_silent)]
@@ -428,7 +428,7 @@ def _leaves_too_soon() -> Patches:
 
 @_mutant("M36", "a restored cluster reuses the old cluster's IDs", "disasters")
 def _restores_old_ids() -> Patches:
-    return [patch("kvstore.store.node.data.restore._state_digest", lambda *_: "")]
+    return [patch("kvstore.store.member.data.restore._state_digest", lambda *_: "")]
 
 
 @_mutant("M37", "a member that lost its disk restarts empty under its old ID", "edges")
@@ -446,7 +446,7 @@ def _always_obeys_force() -> Patches:
 
     return [
         patch.object(MemberFiles, "was_forced", lambda self: False),
-        patch("kvstore.store.node.data.force_new_cluster._LeaderProbe.finds_leader", have_leader),
+        patch("kvstore.store.member.data.force_new_cluster._LeaderProbe.finds_leader", have_leader),
     ]
 
 
@@ -454,7 +454,7 @@ def _always_obeys_force() -> Patches:
 def _renewals_wait_unprotected() -> Patches:
     return [
         patch.object(StallHistory, "longest_since", lambda *_: 0.0),
-        patch("kvstore.store.node.leases.deadlines.Lessor.received", lambda *_: None),
+        patch("kvstore.store.member.leases.lessor.Lessor.received", lambda *_: None),
     ]
 
 
@@ -464,9 +464,9 @@ def _bootstraps_twice() -> Patches:
         """Does not listen for former peers."""
 
     return [
-        patch("kvstore.store.node.data.bootstrap.wait_for_former_peers", no_wait),
+        patch("kvstore.store.member.data.bootstrap.wait_for_former_peers", no_wait),
         patch(
-            "kvstore.store.node.membership.peer_history.PeerHistoryCheck.admits", lambda *_: True
+            "kvstore.store.member.membership.peer_history.PeerHistoryCheck.admits", lambda *_: True
         ),
     ]
 
@@ -476,7 +476,7 @@ def _saves_stale_backups() -> Patches:
     async def no_wait(*_: Any) -> str:
         return ""
 
-    return [patch("kvstore.store.node.data.backups.catch_up", no_wait)]
+    return [patch("kvstore.store.member.data.backups.catch_up", no_wait)]
 
 
 @_mutant("M42", "the leader leaves a learner with its relay, however slow the relay is", "learners")
@@ -490,7 +490,7 @@ def _learners_keep_slow_sources() -> Patches:
 @_mutant("M43", "a restore detaches keys from their leases", "disasters")
 def _restore_detaches_keys() -> Patches:
     # The restore empties this table in place of the alarms, of which these seeds have none.
-    return [patch("kvstore.store.node.data.restore.ALARMS", LEASE_KEYS)]
+    return [patch("kvstore.store.member.data.restore.ALARMS", LEASE_KEYS)]
 
 
 @_mutant("M44", "ZooKeeper's sync does not wait for the leader", "zookeeper")

@@ -151,18 +151,18 @@ _CHOICES: Final[dict[str, tuple[int, ...]]] = {
 """The rates of rare code paths per 10,000 decisions, in seeds that enable them."""
 
 _RARE: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
-    ("kvstore.store.node.data.snapshots.SNAPSHOT_CHECK_S", (0.1, 0.3)),
-    ("kvstore.store.node.data.snapshot_sending.SNAPSHOT_SEND_RETRY_S", (0.1,)),
-    ("kvstore.store.node.applier.APPLY_BATCH_ENTRIES", (1, 4)),
-    ("kvstore.store.node.applier.APPLY_SLICE_OPERATIONS", (1, 2)),
-    ("kvstore.store.node.applier.PREDICT_AFTER_SLICES", (0,)),
-    ("kvstore.store.node.applier.LONG_BATCH_SLICES", (2,)),
+    ("kvstore.store.member.data.snapshots.SNAPSHOT_CHECK_S", (0.1, 0.3)),
+    ("kvstore.store.member.data.snapshot_sender.SNAPSHOT_SEND_RETRY_S", (0.1,)),
+    ("kvstore.store.member.applier.APPLY_BATCH_ENTRIES", (1, 4)),
+    ("kvstore.store.member.applier.APPLY_SLICE_OPERATIONS", (1, 2)),
+    ("kvstore.store.member.applier.PREDICT_AFTER_SLICES", (0,)),
+    ("kvstore.store.member.applier.LONG_BATCH_SLICES", (2,)),
     ("kvstore.store.peers.snapshot_transfer.CHUNK_BYTES", (512, 4096)),
-    ("kvstore.store.node.lifecycle.SWEEP_SLICE_REVISIONS", (1, 7)),
-    ("kvstore.store.node.membership.checks.HEALTHY_CONNECTION_S", (0.2, 1.0)),
-    ("kvstore.store.node.timing.REQUEST_TIMEOUT_BASE_S", (0.5, 1.5)),
-    ("kvstore.store.node.writes.proposals.PROPOSE_CHUNK_BYTES", (64,)),
-    ("kvstore.store.node.reads.read_index.READ_RETRY_S", (0.05,)),
+    ("kvstore.store.member.runtime.SWEEP_SLICE_REVISIONS", (1, 7)),
+    ("kvstore.store.member.membership.validator.HEALTHY_CONNECTION_S", (0.2, 1.0)),
+    ("kvstore.store.member.timing.REQUEST_TIMEOUT_BASE_S", (0.5, 1.5)),
+    ("kvstore.store.member.writes.proposals.PROPOSE_CHUNK_BYTES", (64,)),
+    ("kvstore.store.member.reads.read_rounds.READ_RETRY_S", (0.05,)),
     ("kvstore.store.watch.limits.BUFFERED_RESPONSES_MAX", (4,)),
     ("kvstore.store.watch.limits.ROUND_EVENTS_MAX", (1, 5)),
     ("kvstore.store.watch.limits.ROUND_REVISIONS_MAX", (1, 3)),
@@ -192,12 +192,12 @@ _RARE_IN_REGISTRY: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
 )
 _ALWAYS: Final = (
     # The watchdog only counts long iterations, and simulated iterations take no time.
-    ("kvstore.store.node.loop._WATCHDOG_S", 2.0),
+    ("kvstore.store.member.loop._WATCHDOG_S", 2.0),
     # Members check free space only in seeds with the "short disks" fault.
-    ("kvstore.store.node.data.disk_account.MIN_FREE_DISK_BYTES", 0),
-    ("kvstore.store.node.data.disk_account.ENOUGH_FREE_DISK_BYTES", 0),
+    ("kvstore.store.member.data.disk_account.MIN_FREE_DISK_BYTES", 0),
+    ("kvstore.store.member.data.disk_account.ENOUGH_FREE_DISK_BYTES", 0),
     # Simulated disks respond within a second, and few seeds outlast the default timeout.
-    ("kvstore.store.node.timing.DISK_TIMEOUT_S", 1.5),
+    ("kvstore.store.member.timing.DISK_TIMEOUT_S", 1.5),
 )
 
 
@@ -330,8 +330,8 @@ def draw(seed: int, profile: str = "long") -> Params:
     if profile == "long" and space.chance(1, 4):
         enable_low_disk_space(params, space)
     if root.fork("lease checkpoints").chance(1, 3):
-        params.bounds["kvstore.store.node.leases.checkpoints.LEASE_CHECKPOINT_MIN_TTL_S"] = 1
-        params.bounds["kvstore.store.node.leases.checkpoints.LEASE_CHECKPOINT_SCAN_S"] = 0.0
+        params.bounds["kvstore.store.member.leases.checkpointer.LEASE_CHECKPOINT_MIN_TTL_S"] = 1
+        params.bounds["kvstore.store.member.leases.checkpointer.LEASE_CHECKPOINT_SCAN_S"] = 0.0
     elif root.fork("no lease checkpoints").chance(1, 4):
         params.lease_checkpoints = False
     if profile != "canary" and root.fork("registry here").chance(1, 4):
@@ -373,11 +373,11 @@ def _members(params: Params, rng: Prng) -> None:
         # Otherwise followers catch up from the log on disk and rarely need a snapshot.
         params.choices["log.forgotten"] = 10_000
     if log.chance(1, 4):
-        params.bounds["kvstore.store.node.log_memory.MAX_RAFT_LOG_BYTES"] = log.pick(
+        params.bounds["kvstore.store.member.log_memory.MAX_RAFT_LOG_BYTES"] = log.pick(
             (1_000, 50_000)
         )
     if log.chance(1, 2):
-        params.bounds["kvstore.store.node.log_memory.REPLICATED_LOG_BYTES"] = 2_000
+        params.bounds["kvstore.store.member.log_memory.REPLICATED_LOG_BYTES"] = 2_000
     sweep = rng.fork("sweep")
     if sweep.chance(1, 2):
         # Otherwise simulated stores are too small to use the key-order sweep.
@@ -391,9 +391,9 @@ def _members(params: Params, rng: Prng) -> None:
         params.bounds["kvstore.store.statemachine.compaction.dead_ranges.DEAD_SCAN_MIN"] = 3
     if rng.fork("live snapshots").chance(1, 2):
         # Otherwise simulated stores are too small to be streamed.
-        params.bounds["kvstore.store.node.data.snapshot_sending.LIVE_SNAPSHOT_MIN_BYTES"] = 0
+        params.bounds["kvstore.store.member.data.snapshot_sender.LIVE_SNAPSHOT_MIN_BYTES"] = 0
     if rng.fork("preferred snapshots").chance(1, 4):
-        params.bounds["kvstore.store.node.data.snapshot_sending.REPLAY_COST_BYTES_MIN"] = 0
+        params.bounds["kvstore.store.member.data.snapshot_sender.REPLAY_COST_BYTES_MIN"] = 0
     params.slow_disk_per_mille = rng.pick((0, 0, 5, 50))
     params.watch_progress_interval_s = rng.pick((0.5, 5.0, 600.0))
     params.hash_check_s = rng.pick((1.0, 10.0))
@@ -496,7 +496,7 @@ def _stalls(params: Params, rng: Prng) -> None:
     params.heartbeat_ms = rng.pick((50, 100))
     params.lease_clients = 6
     params.rates = {kind: rate / 2 for kind, rate in params.rates.items()} | STALL_KINDS
-    params.bounds["kvstore.store.node.timing.DISK_TIMEOUT_S"] = rng.pick((1.5, 5.0))
+    params.bounds["kvstore.store.member.timing.DISK_TIMEOUT_S"] = rng.pick((1.5, 5.0))
 
 
 def _throttled(params: Params, rng: Prng) -> None:
@@ -508,7 +508,7 @@ def _throttled(params: Params, rng: Prng) -> None:
     params.rates = {"slow syncs": 1.0, "transfer leader": rng.pick((0.0, 0.3, 3.0))}
     params.choices.pop("apply.wait", None)
     # With the longer timeout, a slow leader keeps its role throughout.
-    params.bounds["kvstore.store.node.timing.DISK_TIMEOUT_S"] = rng.pick((5.0, 60.0))
+    params.bounds["kvstore.store.member.timing.DISK_TIMEOUT_S"] = rng.pick((5.0, 60.0))
     if rng.chance(1, 2):
         _registry(params, rng.fork("registry"))
     # I59's limit assumes that all due instances fit into one entry.
@@ -530,7 +530,7 @@ def _growth(params: Params, rng: Prng) -> None:
     params.nodes, params.grows_to = 1, rng.pick((3, 3, 4))
     params.heartbeat_ms = rng.pick((50, 100))
     params.network = NetworkParams(delay_ns=params.network.delay_ns)
-    params.bounds["kvstore.store.node.membership.checks.HEALTHY_CONNECTION_S"] = 1.0
+    params.bounds["kvstore.store.member.membership.validator.HEALTHY_CONNECTION_S"] = 1.0
 
 
 def _learners(params: Params, rng: Prng) -> None:
@@ -539,12 +539,12 @@ def _learners(params: Params, rng: Prng) -> None:
     params.network = NetworkParams(delay_ns=params.network.delay_ns)
     params.slow_disk_per_mille = params.client_loss_rate = 0
     params.clients, params.lease_clients = 3, 1
-    params.bounds["kvstore.store.node.replication.learner_relay.LEARNER_FAN_OUT"] = rng.between(
+    params.bounds["kvstore.store.member.replication.learner_relay.LEARNER_FAN_OUT"] = rng.between(
         1, 2
     )
     # With few learners, the leader would otherwise reach each one before its source does.
-    params.bounds["kvstore.store.node.loop.LEARNERS_PER_ROUND"] = 1
-    params.bounds["kvstore.store.node.membership.checks.HEALTHY_CONNECTION_S"] = 0.2
+    params.bounds["kvstore.store.member.loop.LEARNERS_PER_ROUND"] = 1
+    params.bounds["kvstore.store.member.membership.validator.HEALTHY_CONNECTION_S"] = 0.2
 
 
 def _membership(params: Params, rng: Prng) -> None:
@@ -552,7 +552,7 @@ def _membership(params: Params, rng: Prng) -> None:
     params.nodes, params.heartbeat_ms = rng.pick((1, 3, 3)), rng.pick((50, 100))
     params.network = NetworkParams(delay_ns=params.network.delay_ns)
     params.rates |= MEMBERSHIP_KINDS
-    params.bounds["kvstore.store.node.membership.checks.HEALTHY_CONNECTION_S"] = 0.2
+    params.bounds["kvstore.store.member.membership.validator.HEALTHY_CONNECTION_S"] = 0.2
 
 
 def _zookeeper(params: Params, rng: Prng) -> None:
@@ -582,9 +582,9 @@ def _damage(params: Params, rng: Prng) -> None:
     # This fault alone decides which hosts lose data.
     params.rates.pop("rot", None)
     params.rates["damage"] = rng.pick((1.0, 3.0, 6.0))
-    params.bounds["kvstore.store.node.data.scrubbing.SCRUB_INTERVAL_S"] = rng.pick((0.3, 3.0))
-    params.bounds["kvstore.store.node.data.scrubbing.SCRUB_FILES_EVERY"] = rng.pick((1, 3))
-    params.bounds["kvstore.store.node.data.repair_history._DELAY_STEP_S"] = 0.1
+    params.bounds["kvstore.store.member.data.scrubber.SCRUB_INTERVAL_S"] = rng.pick((0.3, 3.0))
+    params.bounds["kvstore.store.member.data.scrubber.SCRUB_FILES_EVERY"] = rng.pick((1, 3))
+    params.bounds["kvstore.store.member.data.repair_history._DELAY_STEP_S"] = 0.1
 
 
 _VARIANTS: Final = {
@@ -616,9 +616,9 @@ def _slices(params: Params, rng: Prng) -> None:
         params.late_slice_percent = rng.pick((30, 100))
         if rng.fork("operations").chance(1, 2):
             # Otherwise a held batch needs six entries to end early, which few have.
-            params.bounds["kvstore.store.node.applier.APPLY_SLICE_OPERATIONS"] = 1
+            params.bounds["kvstore.store.member.applier.APPLY_SLICE_OPERATIONS"] = 1
     if rng.chance(1, 8):
-        params.bounds["kvstore.store.node.applier.APPLY_BATCH_CHANGES"] = rng.pick((1, 4))
+        params.bounds["kvstore.store.member.applier.APPLY_BATCH_CHANGES"] = rng.pick((1, 4))
     if rng.chance(1, 4):
         params.bounds["kvstore.store.statemachine.mvcc.SLICE_BYTES"] = rng.pick((1, 100))
 
@@ -648,10 +648,12 @@ def enable_low_disk_space(params: Params, rng: Prng) -> None:
     """Enables low disk space faults and the members' free space checks."""
     params.rates[SHORT_DISKS] = rng.pick((0.3, 1.0))
     check_s = rng.pick((0.1, 1.0))
-    params.bounds["kvstore.store.node.data.disk_account.MIN_FREE_DISK_BYTES"] = MIN_FREE_BYTES
-    params.bounds["kvstore.store.node.data.disk_account.ENOUGH_FREE_DISK_BYTES"] = ENOUGH_FREE_BYTES
-    params.bounds["kvstore.store.node.data.free_space.DISK_CHECK_S"] = check_s
-    params.bounds["kvstore.store.node.data.free_space.DISK_REPORT_TTL_S"] = 5 * check_s
+    params.bounds["kvstore.store.member.data.disk_account.MIN_FREE_DISK_BYTES"] = MIN_FREE_BYTES
+    params.bounds["kvstore.store.member.data.disk_account.ENOUGH_FREE_DISK_BYTES"] = (
+        ENOUGH_FREE_BYTES
+    )
+    params.bounds["kvstore.store.member.data.disk_monitor.DISK_CHECK_S"] = check_s
+    params.bounds["kvstore.store.member.data.disk_monitor.DISK_REPORT_TTL_S"] = 5 * check_s
 
 
 def _self_preservation_overrides(params: Params) -> list[tuple[str, Any]]:

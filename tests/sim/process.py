@@ -18,11 +18,12 @@ from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from kvstore.frontends.grpc.call import MethodTable
 from kvstore.registry.registry import Registry
 from kvstore.server.shutdown import until
-from kvstore.store.node.applier import Applier
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.free_space import DiskMonitor
-from kvstore.store.node.data.recovery import RaftStartState
-from kvstore.store.node.errors import (
+from kvstore.store.member.applier import Applier
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.core import MemberCore
+from kvstore.store.member.data.disk_monitor import DiskMonitor
+from kvstore.store.member.data.recovery import RaftStartState
+from kvstore.store.member.errors import (
     ClusterUnreachableError,
     ConfigurationError,
     DataDirUnusableError,
@@ -30,9 +31,8 @@ from kvstore.store.node.errors import (
     StartupError,
     StopKind,
 )
-from kvstore.store.node.lifecycle import MemberRuntime
-from kvstore.store.node.member import MemberCore
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
+from kvstore.store.member.runtime import MemberRuntime
 from kvstore.store.statemachine import ApplyBatch, StateMachine
 from kvstore.store.storage.errors import DiskError, StorageError
 from kvstore.store.storage.wal.log import Wal
@@ -69,7 +69,9 @@ _FATAL_DISK_FAULTS: Final = (
 class Process:
     """A member's host and its current process, if any."""
 
-    def __init__(self, world: World, network: SimNetwork, config: NodeConfig, clock: Clock) -> None:
+    def __init__(
+        self, world: World, network: SimNetwork, config: MemberConfig, clock: Clock
+    ) -> None:
         self.world = world
         self.name = config.name
         self.config = config
@@ -82,7 +84,7 @@ class Process:
         self.serving = False
         """Whether the process serves clients."""
         self.member_id = 0
-        self.node: Node | None = None
+        self.member: Member | None = None
         self.registry: Registry | None = None
         self.zookeeper: ZooKeeperServer | None = None
         self.table: MethodTable | None = None
@@ -130,7 +132,7 @@ class Process:
     def runtime(self) -> MemberRuntime | None:
         """The components of the started node, or None if it is not running."""
         try:
-            return None if self.node is None else runtime_of(self.node)
+            return None if self.member is None else runtime_of(self.member)
         except AttributeError:
             return None
 
@@ -222,11 +224,11 @@ class Process:
             self.crash_at(operations, after=after, policy=policy)
         host = SimHost(self, session)
         network = self._network.of(self)
-        self.node = Node(self.config, self._metrics, network=network, host=host)
+        self.member = Member(self.config, self._metrics, network=network, host=host)
         self.world.log(f"{self.name} launched #{self.incarnation}")
-        self.loop.call_soon(self._begin, self.node)
+        self.loop.call_soon(self._begin, self.member)
 
-    def _begin(self, node: Node) -> None:
+    def _begin(self, node: Member) -> None:
         async def live() -> None:
             try:
                 await self._live(node)
@@ -236,7 +238,7 @@ class Process:
 
         self.loop.create_task(live())
 
-    async def _live(self, node: Node) -> None:
+    async def _live(self, node: Member) -> None:
         """Mirrors the daemon: starts the node, serves until it must stop, then shuts it down."""
         try:
             await node.start()
@@ -365,14 +367,14 @@ class Process:
 
     def stop(self) -> None:
         """Requests a graceful stop, which completes asynchronously."""
-        if self.serving and self.node is not None:
+        if self.serving and self.member is not None:
             self.world.log(f"{self.name} asked to stop")
             self.serving = False
-            node = self.node
+            node = self.member
             self.loop.call_soon(lambda: self.loop.create_task(self._stop(node)))
             self.later(_STOPPED_NS, self._check_stopped)
 
-    async def _stop(self, node: Node) -> None:
+    async def _stop(self, node: Member) -> None:
         """Stops the node. The process exits even if that fails."""
         try:
             zookeeper, self.zookeeper = self.zookeeper, None
@@ -494,7 +496,7 @@ class Process:
         for cut_off in connections.values():
             cut_off()
         self.world.notify("stopped", self, reason)
-        self.node = None
+        self.member = None
         self.registry = self.zookeeper = None
         self.table = None
 

@@ -119,10 +119,10 @@ def test_batches_and_reads_that_end_early_keep_the_invariants(limit: str) -> Non
         params.late_slice_percent = 100 if limit == "late" else 0
         params.bounds = {
             "kvstore.store.statemachine.mvcc.SLICE_BYTES": 1,
-            "kvstore.store.node.applier.APPLY_SLICE_OPERATIONS": 1,
+            "kvstore.store.member.applier.APPLY_SLICE_OPERATIONS": 1,
         }
         if limit == "full":
-            params.bounds["kvstore.store.node.applier.APPLY_BATCH_CHANGES"] = 1
+            params.bounds["kvstore.store.member.applier.APPLY_BATCH_CHANGES"] = 1
 
     outcome = run_seed(1, "short", change=change)
     assert outcome.ok, str(outcome)

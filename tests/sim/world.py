@@ -19,7 +19,7 @@ from tests.sim.prng import Prng
 from tests.sim.storage.disk import ProcessDied
 
 if TYPE_CHECKING:
-    from kvstore.store.statemachine import Member, StateMachine
+    from kvstore.store.statemachine import MemberRecord, StateMachine
     from tests.sim.params import Params
     from tests.sim.process import Process
 
@@ -68,7 +68,7 @@ class World:
         self.acting: Process | None = None
         """The process whose code is running now, on its loop or in a worker."""
         self.event_log = EventLog(self)
-        self.decided: tuple[Mapping[int, Member], int] = ({}, 0)
+        self.decided: tuple[Mapping[int, MemberRecord], int] = ({}, 0)
         """The membership on the process with the highest applied index, and that index."""
         self.shared_state: dict[Any, Any] = {}
         """The invariants' shared state; see `tests.sim.tracking.singletons`."""

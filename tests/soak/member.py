@@ -48,7 +48,7 @@ LIMITS = {
         "RECENT_DELTAS": 100,
         "TEMPLATES_MAX": 32,
     },
-    "store.node.limits": {
+    "store.member.limits": {
         "HISTORY_SPANS": 16,
         "REPLICATED_LOG_BYTES": 256 * 1024,
         "SNAPSHOT_MIN_WAL_BYTES": 8 * 1024**2,
@@ -99,7 +99,7 @@ def shrink_bounds() -> None:
 
 def plant_leak(role: str) -> None:
     """Retains one small object per tick: about 0.3 MiB per quarter of an hour."""
-    from kvstore.store.node.member import MemberCore
+    from kvstore.store.member.core import MemberCore
 
     tick, leaked, numbers = MemberCore.tick, [], itertools.count(1000)
 

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client import Client
-from kvstore.store.node.config import NodeConfig
+from kvstore.store.member.config import MemberConfig
 from tests.sim.campaigns import counts
 from tests.soak.test_soak import make_leader
 from tests.soak.writers import Ports, Writers
@@ -35,7 +35,7 @@ MIB = 1024**2
 SLOWDOWN_MAX = 1.5
 LEADER_TERM_S = 10
 QUIET_S = 30
-HASH_CHECK_S = NodeConfig.__dataclass_fields__["compact_hash_check_s"].default
+HASH_CHECK_S = MemberConfig.__dataclass_fields__["compact_hash_check_s"].default
 """The default interval between the leader's comparisons of hashes."""
 
 

@@ -23,8 +23,8 @@ from typing import Any, NoReturn
 
 from kvstore.frontends.dns import time_budget
 from kvstore.frontends.dns.time_budget import TimeBudget
-from kvstore.store.node import threads
-from kvstore.store.node.host import OsHost
+from kvstore.store.member import worker
+from kvstore.store.member.host import OsHost
 from kvstore.store.storage.lmdb import store as lmdb_store
 
 Test = Callable[..., Coroutine[Any, Any, None]]
@@ -188,7 +188,7 @@ class _CountedJobs(SimpleQueue):
 
     _is_closed = False
 
-    def put(self, item: tuple[Callable[[], Any], threads.Report] | None) -> None:
+    def put(self, item: tuple[Callable[[], Any], worker.Report] | None) -> None:
         loop = asyncio._get_running_loop()
         self._is_closed |= item is None
         if self._is_closed or not isinstance(loop, SimulatedLoop):
@@ -219,7 +219,7 @@ class _CountedExecutor(ThreadPoolExecutor):
 
 
 # Unlike methods, these names can be replaced in the compiled build too.
-threads.SimpleQueue = _CountedJobs
+worker.SimpleQueue = _CountedJobs
 lmdb_store.ThreadPoolExecutor = _CountedExecutor
 
 

@@ -17,8 +17,8 @@ import msgpack
 
 from kvstore.base.metrics import Metrics
 from kvstore.errors import Code
-from kvstore.store.node.peer_rpc import FEATURES
-from kvstore.store.node.replication.learner_relay import source_of
+from kvstore.store.member.peer_rpc import FEATURES
+from kvstore.store.member.replication.learner_relay import source_of
 from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.dialer import Dialer
 from kvstore.store.peers.limits import FRAME_BYTES_MAX
@@ -164,7 +164,7 @@ def _add(endpoint: str, url: str) -> None:
 
 
 async def _follow(learners: Sequence[QuickLearner]) -> None:
-    """Simulates `kvstore.store.node.replication.learner_relay` for all learners."""
+    """Simulates `kvstore.store.member.replication.learner_relay` for all learners."""
     by_id = {learner.member_id: learner for learner in learners}
     ids = sorted(by_id)
     while True:

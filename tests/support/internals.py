@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from kvstore.store.node.lifecycle import MemberRuntime
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
+from kvstore.store.member.runtime import MemberRuntime
 
 
-def runtime_of(node: Node) -> MemberRuntime:
+def runtime_of(node: Member) -> MemberRuntime:
     """Returns the components of a node. Raises AttributeError if it has not opened its files."""
     return node._runtime
 
 
-def report_free_space(node: Node, size_bytes: int) -> None:
+def report_free_space(node: Member, size_bytes: int) -> None:
     """Makes the disks of one member report this much free space from now on."""
     runtime_of(node).opened.files.disk.free_bytes = lambda _path: size_bytes

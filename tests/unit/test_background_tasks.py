@@ -21,7 +21,7 @@ from kvstore.extensions.mesh.services import retention
 from kvstore.extensions.zookeeper.reaper import SCAN_INTERVAL_S
 from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from kvstore.registry import limits as registry_limits
-from kvstore.store.node.users import MEMBER, AuthChange
+from kvstore.store.member.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.znodes import Create, CreateMode, Delete, Reap, SetData
 from tests.support.event_loops import on_loop
@@ -43,16 +43,16 @@ from tests.unit.registry.cluster import (
     registry_cluster,
 )
 from tests.unit.registry.health import test_checker as checks
-from tests.unit.store.node.nodes import get, grant, put
+from tests.unit.store.member.nodes import get, grant, put
 
 ROOT = Path(__file__).resolve().parents[2]
 YEAR_MS = 365 * 86_400_000
 NODE = {"Node": "n", "Address": "10.0.0.1"}
 
 CASES = {
-    "store/node/member.py": "test_deposed_leader_expires_and_compacts_nothing",
-    "store/node/maintenance/maintenance.py": "test_deposed_leader_expires_and_compacts_nothing",
-    "store/node/maintenance/space.py": "test_deposed_leader_expires_and_compacts_nothing",
+    "store/member/core.py": "test_deposed_leader_expires_and_compacts_nothing",
+    "store/member/maintenance/maintenance.py": "test_deposed_leader_expires_and_compacts_nothing",
+    "store/member/maintenance/space_manager.py": "test_deposed_leader_expires_and_compacts_nothing",
     "registry/health/expiry.py": "test_deposed_leader_expires_and_compacts_nothing",
     "registry/health/checker.py": "test_replaced_checker_reports_nothing",
     "extensions/consul/checks/expiry.py": "test_consul_reaper_spares_what_has_recovered",
@@ -80,11 +80,15 @@ WITHOUT_SUCH_TASKS = {
     *("extensions/mesh/services/identity.py", "extensions/mesh/services/identity_store.py"),
     *("extensions/zookeeper/session.py", "frontends/grpc/authentication.py"),
     *("frontends/grpc/keys.py", "registry/changes.py", "registry/health/reserve.py"),
-    *("registry/health/heartbeats.py", "store/node/membership/changes.py", "store/node/kv.py"),
-    *("extensions/consul/catalog/registration.py", "store/node/users.py"),
-    "store/node/writes/admission.py",
+    *(
+        "registry/health/heartbeats.py",
+        "store/member/membership/membership.py",
+        "store/member/key_values.py",
+    ),
+    *("extensions/consul/catalog/registration.py", "store/member/users.py"),
+    "store/member/writes/admission.py",
     # It only clears an alarm, after a majority has just confirmed its history.
-    "store/node/maintenance/corruption_check.py",
+    "store/member/maintenance/corruption_checker.py",
     # They only add or update.
     *("extensions/mesh/ext_authz/grant_server.py", "extensions/mesh/ext_authz/usage_recorder.py"),
     "server/root_password.py",
@@ -115,7 +119,7 @@ async def consul(directory, serving=serving):
     """Yields the leader's API, the leader and the follower."""
     async with serving(directory, "a", "b") as api:
         leader, follower = await api.opened.world.leader(), await api.opened.world.follower()
-        yield api(leader.node.config.name), leader, follower
+        yield api(leader.member.config.name), leader, follower
 
 
 def move_clock(node, ahead_ms):
@@ -147,11 +151,11 @@ async def test_consul_reaper_spares_what_has_recovered(tmp_path, monkeypatch, no
             await api.put("agent/check/pass/up")
             holder = await session(api, Node="n")
             assert await acquire(api, "primary", holder)
-            clock = follower.node.clock
+            clock = follower.member.clock
             if not notices:
                 monkeypatch.setattr(follower.catalog, "catch_up", skip_once(follower.catalog))
-            monkeypatch.setattr(follower.node, "clock", lambda: clock() + 100)
-            move_clock(follower.node, 100_000)
+            monkeypatch.setattr(follower.member, "clock", lambda: clock() + 100)
+            move_clock(follower.member, 100_000)
             await asyncio.sleep(3)
         await asyncio.sleep(4)
         assert len(await api.get("health/service/db?passing")) == 1
@@ -179,7 +183,7 @@ async def test_failed_agent_is_removed_by_the_earliest_clock(tmp_path, monkeypat
         await api.put("catalog/register", {**NODE, "AgentTTL": "2s", "Service": {"Service": "db"}})
         await asyncio.sleep(4)
         for member, left in ((leader, 1), (follower, 0)):
-            move_clock(member.node, YEAR_MS)
+            move_clock(member.member, YEAR_MS)
             await asyncio.sleep(3)
             assert len(await api.get("health/service/db")) == left
         assert "n" not in [each["Node"] for each in await api.get("catalog/nodes")]
@@ -189,20 +193,20 @@ async def test_failed_agent_is_removed_by_the_earliest_clock(tmp_path, monkeypat
 @on_loop
 async def test_cleanups_spare_rewritten_records(tmp_path):
     async def store_token(expires_ms):
-        before = leader.node.users.state.acl.get("token/t")
+        before = leader.member.users.state.acl.get("token/t")
         change = (
             "token/t",
             before.modified if before else 0,
             record("token/t", expires_ms=expires_ms),
         )
-        await leader.node.users.change(AuthChange.ACL, msgpack.packb([change]), MEMBER)
+        await leader.member.users.change(AuthChange.ACL, msgpack.packb([change]), MEMBER)
 
     async def put(key, value):
         request = PutRequest(key=key, value=value).SerializeToString()
         await node.write_async(CommandKind.PUT, request, MEMBER)
 
     async with consul(tmp_path, secured) as (api, leader, follower):
-        node, issued = leader.node, retention.ISSUED_PREFIX + b"web"
+        node, issued = leader.member, retention.ISSUED_PREFIX + b"web"
         await api.put("kv/key?flags=7", b"v")
         request = DeleteRangeRequest(key=b"/consul/kv/key").SerializeToString()
         await node.write_async(CommandKind.DELETE_RANGE, request, MEMBER)
@@ -218,9 +222,9 @@ async def test_cleanups_spare_rewritten_records(tmp_path):
         index = node.users.last_index
         with patch.object(type(node), "is_leader", True):
             await asyncio.gather(
-                delete_orphaned_notes(follower.node, b"/consul/kv/"),
-                AclStore(follower.node, "dc1").delete_expired(2),
-                retention.delete_old_records(follower.node),
+                delete_orphaned_notes(follower.member, b"/consul/kv/"),
+                AclStore(follower.member, "dc1").delete_expired(2),
+                retention.delete_old_records(follower.member),
             )
         assert node.users.last_index == index + 3, "each cleanup tried to delete"
         assert (await api.get("kv/key"))[0]["Flags"] == 8
@@ -234,25 +238,25 @@ async def test_deposed_leader_expires_and_compacts_nothing(tmp_path):
     """Its Raft timers stand still, so it does not step down."""
     async with registry_cluster(tmp_path, "a", "b", "c", auto_compaction_retention=2) as cluster:
         old, other = await cluster.leader(), await cluster.follower()
-        leases = [*await register(old.node, payment(1, ttl_s=8)), await grant(old.node, 8)]
-        await put(old.node, b"leased", lease=leases[1])
+        leases = [*await register(old.member, payment(1, ttl_s=8)), await grant(old.member, 8)]
+        await put(old.member, b"leased", lease=leases[1])
         observer = Observer(other)
-        cluster.nodes.network.isolate(old.node.member_id)
-        raft = runtime_of(old.node).core.raft
+        cluster.nodes.network.isolate(old.member.member_id)
+        raft = runtime_of(old.member).core.raft
         tick = type(raft).tick
         with patch.object(type(raft), "tick", lambda each: each is raft or tick(each)):
-            await until_async(lambda: other.node.leader_id not in (0, old.node.member_id))
-            async with beating(other.node, leases, 1):
+            await until_async(lambda: other.member.leader_id not in (0, old.member.member_id))
+            async with beating(other.member, leases, 1):
                 await asyncio.sleep(12)
-                assert old.node.is_leader
-                revision = await put(other.node, b"recent")
-                await put(other.node, b"recent")
+                assert old.member.is_leader
+                revision = await put(other.member, b"recent")
+                await put(other.member, b"recent")
                 cluster.nodes.network.cuts.clear()
-                await until_async(lambda: old.node.revision > revision)
-                assert other.node.machine.compact_revision < revision
+                await until_async(lambda: old.member.revision > revision)
+                assert other.member.machine.compact_revision < revision
                 await asyncio.sleep(2)
         assert set(observer.events()) <= {"registered"}
-        assert (await get(other.node, b"leased")).kvs
+        assert (await get(other.member, b"leased")).kvs
 
 
 @pytest.mark.patches
@@ -290,14 +294,16 @@ async def test_replaced_checker_reports_nothing(tmp_path, monkeypatch):
 @on_loop
 async def test_zookeeper_reaper_spares_nodes_in_use(tmp_path):
     async with zookeeper.serving(tmp_path, "a", "b") as (_, (leader, follower)):
-        tree, applier = leader.tree, runtime_of(follower.tree.node).core.applier
+        tree, applier = leader.tree, runtime_of(follower.tree.member).core.applier
         await asyncio.sleep(1)
         await tree.write([Create("/c", flags=CreateMode.CONTAINER), Create("/c/a"), Delete("/c/a")])
         await tree.write([Create("/ttl", flags=CreateMode.TTL, ttl_ms=1)])
-        await follower.tree.node.linearize()
+        await follower.tree.member.linearize()
         applier.pause()
         due = await follower.tree.scan(lambda view: view.reapable(lambda *_: 3600))
-        await tree.write([Create("/c/b"), SetData("/ttl", b"new")], time_ms=tree.node.wall_ms() + 9)
+        await tree.write(
+            [Create("/c/b"), SetData("/ttl", b"new")], time_ms=tree.member.wall_ms() + 9
+        )
         applier.replace(applier.machine)
         for path, time_ms in due:
             await follower.tree.write([Reap(path)], time_ms=time_ms)
@@ -312,7 +318,7 @@ async def test_ttl_nodes_expire_on_time_after_a_clock_jump(tmp_path, ahead_ms):
         tree = server.tree
         await asyncio.sleep(1)
         await tree.write([Create("/ttl", flags=CreateMode.TTL, ttl_ms=15_000)])
-        move_clock(tree.node, ahead_ms)
+        move_clock(tree.member, ahead_ms)
         await asyncio.sleep(14)
         assert await tree.read(lambda view: view.get("/ttl"))
         await asyncio.sleep(1 + SCAN_INTERVAL_S * (2 if ahead_ms else 1))
@@ -325,7 +331,7 @@ async def test_owners_of_ttl_nodes_can_reconnect_after_an_outage(tmp_path):
     async with zookeeper.serving(tmp_path, "a") as (_, (server,)):
         await asyncio.sleep(1)
         nodes = [Create(path, flags=CreateMode.TTL, ttl_ms=ttl) for path, ttl in ttls_ms.items()]
-        await server.tree.write(nodes, time_ms=server.tree.node.wall_ms() - YEAR_MS)
+        await server.tree.write(nodes, time_ms=server.tree.member.wall_ms() - YEAR_MS)
     async with zookeeper.serving(tmp_path, "a") as (_, (server,)):
         for left in (ttls_ms, ("/alive", "/long"), ("/alive", "/long"), ("/alive",)):
             await asyncio.sleep(18)
@@ -339,10 +345,10 @@ async def test_clock_that_is_ahead_deletes_no_token(tmp_path):
     async with consul(tmp_path, secured) as (api, leader, follower):
         token = json_of(await api.request("PUT", "acl/token", {"ExpirationTTL": "1h"}))
         for member, exists in ((leader, True), (follower, False)):
-            move_clock(member.node, YEAR_MS)
-            move_clock(leader.node, limits.ACL_SWEEP_MS)
+            move_clock(member.member, YEAR_MS)
+            move_clock(leader.member, limits.ACL_SWEEP_MS)
             await api.put("acl/token", {})
-            assert bool(leader.node.users.state.acl.get(f"token/{token['AccessorID']}")) == exists
+            assert bool(leader.member.users.state.acl.get(f"token/{token['AccessorID']}")) == exists
 
 
 @on_loop

@@ -28,9 +28,9 @@ ALLOWED = {
     "kvstore/base/log_rotation.py": 2,
     "kvstore/extensions/audit/log.py": 1,
     # The log time in expiry entries timestamps the journal but does not expire anything.
-    "kvstore/store/node/lifecycle.py": 1,
+    "kvstore/store/member/runtime.py": 1,
     # Repairs are dated for `kvstore doctor`, and to delay frequent ones across restarts.
-    "kvstore/store/node/data/directory.py": 1,
+    "kvstore/store/member/data/member_files.py": 1,
     # Display only: the time of a health check and the age of files and events.
     "kvstore/agent/health.py": 1,
     "kvstore/model/checks/probes.py": 1,
@@ -62,7 +62,7 @@ ALLOWED = {
     # A restored or mirrored ZooKeeper node gets a modification time, as after a client's write.
     "kvstore/extensions/zookeeper/key_copies.py": 2,
     # The source of wall time, which the simulator replaces.
-    "kvstore/store/node/host.py": 1,
+    "kvstore/store/member/host.py": 1,
     # Certificates, CRLs and signed tokens have expiry dates.
     "kvstore/extensions/mesh/agent/identity.py": 1,
     "kvstore/extensions/mesh/agent/gateway/placeholder.py": 1,

@@ -146,7 +146,7 @@ def test_every_installation_compacts_by_size(tmp_path, previous, has_data) -> No
     lines = file.read_text().splitlines() if file.exists() else []
     variables = dict(line.split("=") for line in lines if not line.startswith("#"))
     settings = read_settings([f"--config-file={ROOT}/packaging/debian/kvstore.yaml"], variables)
-    assert build_config(settings).node.auto_compaction_quota_percent == 100
+    assert build_config(settings).member.auto_compaction_quota_percent == 100
     unit = (ROOT / "packaging/debian/kvstore.service").read_text()
     assert "\nEnvironmentFile=-/etc/default/kvstore\n" in unit
 

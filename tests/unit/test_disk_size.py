@@ -7,7 +7,7 @@ import re
 import pytest
 
 from kvstore.base.disk_size import required_disk_bytes, store_file_limit_bytes
-from kvstore.store.node.limits import ENOUGH_FREE_DISK_BYTES
+from kvstore.store.member.limits import ENOUGH_FREE_DISK_BYTES
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, reserve_bytes
 from kvstore.store.storage.limits import SEGMENT_BYTES
 from tests.support.builds import ROOT

@@ -301,7 +301,7 @@ def test_unknown_name_is_reported(span: str) -> None:
         "MemberCore.write",
         "proposals.propose",
         "EtcdError.outcome_known",
-        "kvstore.store.node.member",
+        "kvstore.store.member.core",
         "PutRequest",
         "etcd_server_has_leader",
     ],

@@ -9,7 +9,7 @@ import time
 import grpc
 import pytest
 
-from kvstore.store.node.threads import ThreadWorker
+from kvstore.store.member.worker import ThreadWorker
 from tests.support.event_loops import in_real_time, on_loop
 from tests.support.time_limits import until_async
 

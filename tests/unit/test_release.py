@@ -25,11 +25,11 @@ def test_packaged_config_and_its_example_are_valid(tmp_path: Path) -> None:
     path = tmp_path / "kvstore.yaml"
     path.write_text(text)
     alone = build_config(read_settings([f"--config-file={path}"], {}))
-    assert str(alone.node.data_dir) == "/var/lib/kvstore/data"
+    assert str(alone.member.data_dir) == "/var/lib/kvstore/data"
     path.write_text(re.sub(r"^#   ", "", text, flags=re.M))
     member = build_config(read_settings([f"--config-file={path}"], {}))
-    assert member.node.name == "n1"
-    assert len(member.node.initial_cluster) == 3
+    assert member.member.name == "n1"
+    assert len(member.member.initial_cluster) == 3
 
 
 def test_systemd_unit_uses_the_config_and_does_not_restart_on_permanent_errors() -> None:

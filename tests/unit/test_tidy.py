@@ -25,9 +25,9 @@ ROOT = Path(__file__).resolve().parents[2]
 BASE_PACKAGES = ("kvstore.errors", "kvstore.pb", "kvstore.base")
 STORE = {
     f"kvstore.store.{name}"
-    for name in ("storage", "statemachine", "backup", "watch", "node", "peers")
+    for name in ("storage", "statemachine", "backup", "watch", "member", "peers")
 }
-BELOW_FRONTENDS = {"kvstore.model", "kvstore.security", "kvstore.registry", "kvstore.store.node"}
+BELOW_FRONTENDS = {"kvstore.model", "kvstore.security", "kvstore.registry", "kvstore.store.member"}
 PACKAGES: dict[str, set[str]] = {
     "raft": set(),
     "kvstore.errors": set(),
@@ -39,9 +39,9 @@ PACKAGES: dict[str, set[str]] = {
     "kvstore.store.statemachine": {"raft", "kvstore.store.storage"},
     "kvstore.store.backup": {"kvstore.store.statemachine", "kvstore.store.storage"},
     "kvstore.store.watch": {"kvstore.store.statemachine"},
-    "kvstore.store.node": {"raft"} | STORE - {"kvstore.store.peers"},
+    "kvstore.store.member": {"raft"} | STORE - {"kvstore.store.peers"},
     "kvstore.store.peers": {"raft", "kvstore.security"} | STORE,
-    "kvstore.registry": {"kvstore.model", "kvstore.store.statemachine", "kvstore.store.node"},
+    "kvstore.registry": {"kvstore.model", "kvstore.store.statemachine", "kvstore.store.member"},
     "kvstore.frontends.grpc": BELOW_FRONTENDS,
     "kvstore.frontends.http": {*BELOW_FRONTENDS, "kvstore.frontends.grpc"},
     "kvstore.client": {"kvstore.model"},
@@ -56,7 +56,7 @@ PACKAGES: dict[str, set[str]] = {
     },
     "kvstore.server": {*BELOW_FRONTENDS, *STORE, "kvstore.frontends"},
     "kvstore.testing": {"kvstore.client", "kvstore.server"},
-    "kvstore.cli": BELOW_FRONTENDS - {"kvstore.store.node"}
+    "kvstore.cli": BELOW_FRONTENDS - {"kvstore.store.member"}
     | {"kvstore.frontends", "kvstore.client", "kvstore.agent", "kvstore.server"}
     # The CLI inspects the data files of stopped members.
     | {"kvstore.store.storage"},
@@ -131,7 +131,7 @@ CORE_INTERFACE = {
     "kvstore.server.interface",
     "kvstore.store.backup.interface",
     "kvstore.store.backup.unpacking",
-    "kvstore.store.node.interface",
+    "kvstore.store.member.interface",
     "kvstore.store.statemachine",
     "kvstore.store.statemachine.auth.acl",
     "kvstore.store.statemachine.znodes",
@@ -313,11 +313,11 @@ def test_request_bodies_are_read_in_one_module() -> None:
     assert not read, "\n".join(read)
 
 
-def test_runtime_is_private_to_the_node_package() -> None:
+def test_runtime_is_private_to_the_member_package() -> None:
     used = [
         f"{path.relative_to(ROOT)}:{node.lineno}: {ast.unparse(node)}"
         for path in sources("kvstore")
-        if not path.is_relative_to(ROOT / "kvstore/store/node")
+        if not path.is_relative_to(ROOT / "kvstore/store/member")
         for node in attributes_in(path, {"_runtime"})
         if ast.unparse(node.value) != "self"
     ]
@@ -351,9 +351,9 @@ def test_layer_check_rejects_forbidden_imports() -> None:
     assert not allowed("raft.core", "kvstore.errors")
     assert not allowed("kvstore.store.storage.wal.log", "kvstore.store.statemachine.machine")
     assert not allowed("kvstore.frontends.grpc.services.kv", "kvstore.store.statemachine.machine")
-    assert not allowed("kvstore.client.kv", "kvstore.store.node.node")
-    assert not allowed("kvstore.cli.main", "kvstore.store.node.node")
-    assert allowed("kvstore.store.node.node", "raft.node")
+    assert not allowed("kvstore.client.kv", "kvstore.store.member.member")
+    assert not allowed("kvstore.cli.main", "kvstore.store.member.member")
+    assert allowed("kvstore.store.member.member", "raft.node")
     assert not allowed("kvstore.server.daemon", "kvstore.extensions.mesh.component")
     assert not allowed("kvstore.extensions.eureka.app", "kvstore.extensions.consul.app")
 

@@ -64,7 +64,7 @@ async def _auditing(settings: AuditSettings, context: ComponentContext) -> Async
     from kvstore.extensions.audit.rpcs import install_auditing
 
     try:
-        log = AuditLog(settings, context.node.config.name)
+        log = AuditLog(settings, context.member.config.name)
     except OSError as error:
         message = f"cannot open the audit log {settings.path}: {error.strerror} (--audit-log)"
         if error.errno == errno.ENXIO:

@@ -47,12 +47,12 @@ def configure_backups(settings: Settings, _notes: list[str]) -> Component | None
     _check_destination(settings)
 
     def component(context: ComponentContext) -> None:
-        jobs = BackupJobs(context.node, backups)
+        jobs = BackupJobs(context.member, backups)
         if diagnostics := context.api.parts.get(DiagnosticsService):
             diagnostics.check_backup = jobs.check
-        scheduler = Scheduler(context.node, jobs, backups.interval_s)
+        scheduler = Scheduler(context.member, jobs, backups.interval_s)
         context.metrics.registry.register(scheduler)
-        context.while_serving.extend((recording_marks(context.node), scheduler.running()))
+        context.while_serving.extend((recording_marks(context.member), scheduler.running()))
 
     return component
 

@@ -21,9 +21,9 @@ from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.lineage import LINEAGE_KEY, lineage_in, new_value, read_request
 from kvstore.extensions.backups.schedule import GoodBackup
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.interface import (
+from kvstore.store.member.interface import (
     ENOUGH_FREE_DISK_BYTES,
-    Node,
+    Member,
     ReadResult,
     awaited,
     start_module,
@@ -61,8 +61,8 @@ class BackupSettings:
 class BackupJobs:
     """The operations on one member's destination. They raise JobError or EtcdError."""
 
-    def __init__(self, node: Node, settings: BackupSettings) -> None:
-        self._node = node
+    def __init__(self, member: Member, settings: BackupSettings) -> None:
+        self._member = member
         self._settings = settings
 
     async def find_last(self) -> GoodBackup | None:
@@ -70,14 +70,14 @@ class BackupJobs:
         timeout_s = min(self._settings.timeout_s, _LIST_TIMEOUT_S)
         lineage = await self._read_lineage()
         found = await self._run("find_last", timeout_s, lineage=lineage)
-        if found is None or found["revision"] > self._node.revision:
+        if found is None or found["revision"] > self._member.revision:
             return None  # A later revision predates a restore, or this member is behind.
         return GoodBackup(**found)
 
     async def save(self) -> tuple[str, int]:
         """Stores and verifies a backup. Returns its name and revision."""
         lineage = await self._ensure_lineage()
-        members = self._node.machine.members.values()
+        members = self._member.machine.members.values()
         saved = await self._run(
             "save",
             self._settings.timeout_s,
@@ -86,7 +86,7 @@ class BackupJobs:
             peer_urls=sorted(
                 url for each in members if not each.is_learner for url in each.peer_urls
             ),
-            scratch_dir=str(self._node.config.data_dir),
+            scratch_dir=str(self._member.config.data_dir),
             reserved_bytes=ENOUGH_FREE_DISK_BYTES,
         )
         return saved["name"], saved["revision"]
@@ -107,16 +107,16 @@ class BackupJobs:
             return {"error": str(error)}
 
     async def _read_lineage(self) -> str:
-        result: ReadResult = await awaited(lambda done: self._node.kv.range(read_request(), done))
+        result: ReadResult = await awaited(lambda done: self._member.kv.range(read_request(), done))
         return lineage_in(rpc_pb2.RangeResponse.FromString(result.body))
 
     async def _ensure_lineage(self) -> str:
         """Returns the lineage, or "" if it cannot be created, as when the store is full."""
-        await self._node.linearize()
+        await self._member.linearize()
         if not await self._read_lineage():
             item = BatchItem(LINEAGE_KEY, ABSENT, BatchAction.PUT_KEEP, new_value())
             try:
-                await self._node.kv.write_batch_async([item])
+                await self._member.kv.write_batch_async([item])
             except EtcdError as error:
                 detach(error)
         return await self._read_lineage()
@@ -131,7 +131,7 @@ class BackupJobs:
         def pack(data: memoryview, remaining: int) -> list[tuple[memoryview, int]]:
             return [(data, remaining)]
 
-        backups = self._node.maintenance.backups
+        backups = self._member.maintenance.backups
         chunks = backups.messages(_CHUNK_BYTES, pack, reject, to_data_disk=True)
         is_first = True
         async with contextlib.aclosing(cast("AsyncGenerator[tuple[memoryview, int]]", chunks)) as c:
@@ -153,7 +153,7 @@ class BackupJobs:
         request = {
             "operation": operation,
             "settings": asdict(self._settings),
-            "cluster_id": self._node.cluster.id,
+            "cluster_id": self._member.cluster.id,
             **arguments,
         }
         ours, theirs = socket.socketpair()

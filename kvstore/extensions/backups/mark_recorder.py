@@ -16,7 +16,7 @@ from typing import Any, Final
 from kvstore.base.async_interface import in_background
 from kvstore.errors import Code, EtcdError
 from kvstore.store.backup.interface import MARK, MAX_GAP_MS, TimeMark, unpack_marks
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 
 _LOG = logging.getLogger(__name__)
 
@@ -32,8 +32,8 @@ _RPC: Final = "time_marks"
 class MarkRecorder:
     """A member's time marks, in order of revision."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, member: Member) -> None:
+        self._member = member
         self._data = bytearray()
         self._offset_ms = 0.0
         """The difference between the wall clock and the monotonic clock at the last mark."""
@@ -46,7 +46,7 @@ class MarkRecorder:
 
     def now_ms(self) -> int:
         """Returns the member's Unix time, rounded down."""
-        return self._node.wall_ms()
+        return self._member.wall_ms()
 
     def packed(self) -> bytes:
         """Returns the encoded marks."""
@@ -56,12 +56,14 @@ class MarkRecorder:
         """Marks the current revision. Call it after a read barrier that began at `complete_ms`."""
         applied_ms = self.now_ms() + 1
         self._discard_after(applied_ms)
-        before_ms, self._offset_ms = self._offset_ms, applied_ms - self._node.clock() * 1000
+        before_ms, self._offset_ms = self._offset_ms, applied_ms - self._member.clock() * 1000
         if self._offset_ms > before_ms + MAX_GAP_MS:
             # Extending the last mark would claim that nothing changed in the time that was skipped.
             del self._data[-MARK.size :]
-        self._merge(TimeMark(self._node.revision, applied_ms, min(complete_ms, applied_ms)))
-        obsolete = max(self._position(self._node.machine.compact_revision), len(self) - _MAX_MARKS)
+        self._merge(TimeMark(self._member.revision, applied_ms, min(complete_ms, applied_ms)))
+        obsolete = max(
+            self._position(self._member.machine.compact_revision), len(self) - _MAX_MARKS
+        )
         del self._data[: obsolete * MARK.size]
 
     def _discard_after(self, now_ms: int) -> None:
@@ -90,7 +92,7 @@ class MarkRecorder:
         while True:
             started_ms = self.now_ms()
             with suppress(EtcdError):
-                await self._node.linearize()
+                await self._member.linearize()
                 self.record(started_ms)
                 latest = self[-1]
                 if abs(self.now_ms() - previous.complete_ms) > MAX_GAP_MS:
@@ -99,15 +101,15 @@ class MarkRecorder:
             await asyncio.sleep(_INTERVAL_S)
 
     async def _fill_gap(self, first: int, last: int) -> None:
-        members = self._node.machine.members
+        members = self._member.machine.members
         voters = [
-            each for each in self._node.cluster.remote_members if not members[each].is_learner
+            each for each in self._member.cluster.remote_members if not members[each].is_learner
         ]
         await asyncio.gather(*(self._copy_from(peer, first, last) for peer in voters))
 
     async def _copy_from(self, peer: int, first: int, last: int) -> None:
         """Adds a peer's marks for a range of revisions. The peer may not record any."""
-        call = self._node.peer_rpc.call
+        call = self._member.peer_rpc.call
         try:
             while marks := unpack_marks(await call(peer, _RPC, [first, last], _CALL_TIMEOUT_S)):
                 now_ms = self.now_ms()
@@ -129,10 +131,10 @@ class MarkRecorder:
 
 
 @asynccontextmanager
-async def recording_marks(node: Node) -> AsyncIterator[None]:
+async def recording_marks(member: Member) -> AsyncIterator[None]:
     """Records time marks and adds them to the member's backups."""
-    recorder = MarkRecorder(node)
-    node.cluster.register_rpc(_RPC, recorder.serve)
-    node.maintenance.backups.time_marks = recorder
+    recorder = MarkRecorder(member)
+    member.cluster.register_rpc(_RPC, recorder.serve)
+    member.maintenance.backups.time_marks = recorder
     async with in_background(recorder.run, "time marks"):
         yield

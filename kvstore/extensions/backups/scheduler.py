@@ -16,7 +16,7 @@ from kvstore.base.async_interface import in_background
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.job import BackupJobs, JobError
 from kvstore.extensions.backups.schedule import GoodBackup, MemberStatus, newest, next_member
-from kvstore.store.node.interface import BACKUP_STATUS, Node
+from kvstore.store.member.interface import BACKUP_STATUS, Member
 
 _LOG = logging.getLogger(__name__)
 
@@ -30,14 +30,14 @@ _ERROR_INTERVALS: Final = 3
 class Scheduler(Collector):
     """Polls the other members, and takes a backup when it is this member's turn."""
 
-    def __init__(self, node: Node, jobs: BackupJobs, interval_s: float) -> None:
-        self._node = node
+    def __init__(self, member: Member, jobs: BackupJobs, interval_s: float) -> None:
+        self._member = member
         self._jobs = jobs
         self._interval_s = interval_s
         self._last: GoodBackup | None = None
-        self._last_began_at = node.clock()
+        self._last_began_at = member.clock()
         """Before the first backup, the time when the member started."""
-        self._busy_since: float | None = node.clock()
+        self._busy_since: float | None = member.clock()
         self._retry_at = 0.0
         self._failures = 0
         self._failures_total = 0
@@ -47,7 +47,7 @@ class Scheduler(Collector):
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Runs the schedule. On exit, abandons a backup in progress."""
-        self._node.cluster.register_rpc(BACKUP_STATUS, self._report)
+        self._member.cluster.register_rpc(BACKUP_STATUS, self._report)
         async with in_background(self._run, "backup schedule"):
             yield
 
@@ -67,13 +67,13 @@ class Scheduler(Collector):
         )
 
     def status(self) -> MemberStatus:
-        node, now = self._node, self._node.clock()
+        member, now = self._member, self._member.clock()
         return MemberStatus(
             self._interval_s,
-            is_ready=bool(node.leader_id)
-            and not node.maintenance.disk.fenced
+            is_ready=bool(member.leader_id)
+            and not member.maintenance.disk.fenced
             and now >= self._retry_at,
-            is_leader=node.is_leader,
+            is_leader=member.is_leader,
             is_busy=self._busy_since is not None,
             busy_s=0.0 if self._busy_since is None else now - self._busy_since,
             failures=self._failures,
@@ -85,7 +85,7 @@ class Scheduler(Collector):
         return self.status().encode()
 
     def _age_s(self) -> float:
-        return self._node.clock() - self._last_began_at
+        return self._member.clock() - self._last_began_at
 
     async def _run(self) -> None:
         poll_s = min(self._interval_s / 5, _MAX_POLL_S)
@@ -101,21 +101,21 @@ class Scheduler(Collector):
                 else:
                     await asyncio.wait([job], timeout=delay_s)
                 statuses = await self._poll()
-                own = statuses[self._node.member_id] = self.status()
-                if job.done() and next_member(statuses, own.last) == self._node.member_id:
-                    self._busy_since = self._node.clock()
+                own = statuses[self._member.member_id] = self.status()
+                if job.done() and next_member(statuses, own.last) == self._member.member_id:
+                    self._busy_since = self._member.clock()
                     job = tasks.create_task(self._back_up())
 
     async def _poll(self) -> dict[int, MemberStatus]:
         """Returns the status of the other members that take part, and learns of their backups."""
-        peers = self._node.cluster.connected_members
+        peers = self._member.cluster.connected_members
         statuses = await asyncio.gather(*map(self._fetch, peers))
         return {peer: each for peer, each in zip(peers, statuses, strict=True) if each is not None}
 
     async def _fetch(self, peer: int) -> MemberStatus | None:
-        sent_at = self._node.clock()
+        sent_at = self._member.clock()
         # A member without a destination does not have the method.
-        response = await self._node.peer_rpc.try_call(peer, BACKUP_STATUS, None, _PEER_TIMEOUT_S)
+        response = await self._member.peer_rpc.try_call(peer, BACKUP_STATUS, None, _PEER_TIMEOUT_S)
         status = MemberStatus.decode(response)
         if status is not None and status.last is not None:
             self._learn(status.last, sent_at)
@@ -124,7 +124,7 @@ class Scheduler(Collector):
     def _learn(self, backup: GoodBackup, measured_at: float) -> None:
         """Records a backup, whose age was measured at the given time, if it is the newest."""
         began_at = measured_at - backup.age_s
-        backup = replace(backup, age_s=self._node.clock() - began_at)
+        backup = replace(backup, age_s=self._member.clock() - began_at)
         known = self.status().last
         if known is None or (known.name != backup.name and newest((known, backup)) is backup):
             self._last, self._last_began_at, self._failures = backup, began_at, 0
@@ -133,15 +133,15 @@ class Scheduler(Collector):
         """Looks for the last backup in the destination, unless another member has reported it."""
         with self._attempt("cannot list the existing backups"):
             if self._last is None and (found := await self._jobs.find_last()) is not None:
-                self._learn(found, self._node.clock())
+                self._learn(found, self._member.clock())
         self._busy_since = None
 
     async def _back_up(self) -> None:
-        node, began_at, name = self._node, self._node.clock(), ""
+        member, began_at, name = self._member, self._member.clock(), ""
         with self._attempt("scheduled backup failed"):
             name, revision = await self._jobs.save()
-            duration_s = node.clock() - began_at
-            self._learn(GoodBackup(name, revision, 0.0, duration_s, node.member_id), began_at)
+            duration_s = member.clock() - began_at
+            self._learn(GoodBackup(name, revision, 0.0, duration_s, member.member_id), began_at)
             self._last_error = ""
             _LOG.info(
                 "scheduled backup saved",
@@ -164,7 +164,7 @@ class Scheduler(Collector):
             _LOG.error("%s", self._last_error, exc_info=not is_expected)
             if isinstance(error, EtcdError):
                 detach(error)
-            self._error_expires_at = self._node.clock() + _ERROR_INTERVALS * self._interval_s
+            self._error_expires_at = self._member.clock() + _ERROR_INTERVALS * self._interval_s
             self._failures += 1
             self._failures_total += 1
-            self._retry_at = self._node.clock() + min(self._interval_s / 2, _MAX_RETRY_S)
+            self._retry_at = self._member.clock() + min(self._interval_s / 2, _MAX_RETRY_S)

@@ -80,7 +80,7 @@ def make_app(context: ServerContext) -> web.Application:
     """Creates the aiohttp application for the Consul listeners."""
     router = Router(context)
     app = router.application()
-    view = ConsulView(context.node, context.registry.catalog)
+    view = ConsulView(context.member, context.registry.catalog)
     router.add_routes([*service_groups(context, app, view), *key_groups(context, app, view)])
     _run_with(app, {"consul blocked reads": router.blocked_reads.run})
     return app
@@ -91,11 +91,11 @@ class Router(AuthenticatedApi):
 
     def __init__(self, context: ServerContext) -> None:
         super().__init__(context)
-        self._member = context.node
+        self._member = context.member
         self._require_user = context.authenticator.require_user
         self._registry: RegistryService = context.registry
         self._forwarder = DatacenterForwarder(context)
-        self.blocked_reads = BlockedReads(context.node)
+        self.blocked_reads = BlockedReads(context.member)
         self._exact: dict[str, dict[str, Handler]] = {}
         self._prefixed: dict[str, dict[str, Handler]] = {}
         self._prefixes: dict[str, list[str]] = {}
@@ -314,11 +314,11 @@ def key_groups(
     context: ServerContext, app: web.Application, view: ConsulView
 ) -> Sequence[RouteGroup]:
     """Creates the KV, session, event and ACL endpoints, which live as long as the application."""
-    node = context.node
+    member = context.member
     watches, delays, leases = (
-        KeyWatches(node, context.authenticator),
-        LockDelays(node),
-        Leases(node),
+        KeyWatches(member, context.authenticator),
+        LockDelays(member),
+        Leases(member),
     )
     store = KeyStore(context, delays)
     session_checks = SessionChecks(context, view, leases)

@@ -27,7 +27,7 @@ class AutopilotEndpoints:
 
     def __init__(self, context: ServerContext) -> None:
         self._context = context
-        self._node = context.node
+        self._member = context.member
         self._since: dict[int, tuple[bool, int]] = {}
         """Each member's health, and the Unix time in ms at which it was first reported."""
         self.routes = {("GET", "operator/autopilot/health"): self._health}
@@ -36,8 +36,8 @@ class AutopilotEndpoints:
         Authorizer(self._context).require_privileged("operator", "", Access.READ)
         servers = await servers_of(self._context)
         # Poll the leader first, so that writes during the poll do not count as lag.
-        leader_id = self._node.leader_id
-        leader = await fetch_position(self._node, leader_id) if leader_id else None
+        leader_id = self._member.leader_id
+        leader = await fetch_position(self._member, leader_id) if leader_id else None
         rows = await asyncio.gather(*(self._row(each, leader_id, leader) for each in servers))
         self._since = {each.id: self._since[each.id] for each in servers if each.id in self._since}
         healthy = all(row["Healthy"] for row in rows)
@@ -49,7 +49,7 @@ class AutopilotEndpoints:
     async def _row(
         self, server: Server, leader_id: int, leader: RaftPosition | None
     ) -> dict[str, Any]:
-        position = await fetch_position(self._node, server.id) if server.alive else None
+        position = await fetch_position(self._member, server.id) if server.alive else None
         if position is None:
             healthy = False
         else:
@@ -61,7 +61,7 @@ class AutopilotEndpoints:
                 and not position.impaired
             )
         if server.id not in self._since or self._since[server.id][0] != healthy:
-            self._since[server.id] = (healthy, self._node.wall_ms())
+            self._since[server.id] = (healthy, self._member.wall_ms())
         position = position or _UNKNOWN
         return {
             "ID": node_id(server.name),

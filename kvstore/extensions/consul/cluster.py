@@ -54,14 +54,14 @@ class Server(NamedTuple):
 
 async def servers_of(context: ServerContext) -> list[Server]:
     """Returns the cluster members."""
-    node = context.node
-    alive = {node.member_id, *node.cluster.connected_members}
+    member = context.member
+    alive = {member.member_id, *member.cluster.connected_members}
     servers = []
-    for member in await node.cluster.members(False):
-        url = urlsplit(member.peer_urls[0] if member.peer_urls else "")
-        name, host = member.name or f"{member.id:x}", url.hostname or context.host
+    for record in await member.cluster.members(False):
+        url = urlsplit(record.peer_urls[0] if record.peer_urls else "")
+        name, host = record.name or f"{record.id:x}", url.hostname or context.host
         servers.append(
-            Server(member.id, name, host, url.port or 0, member.id in alive, not member.is_learner)
+            Server(record.id, name, host, url.port or 0, record.id in alive, not record.is_learner)
         )
     return servers
 
@@ -71,7 +71,7 @@ class ClusterEndpoints:
 
     def __init__(self, context: ServerContext) -> None:
         self._context = context
-        self._node = context.node
+        self._member = context.member
         self.routes = {
             ("GET", "agent/self"): self._self,
             ("GET", "agent/members"): self._members,
@@ -95,12 +95,12 @@ class ClusterEndpoints:
         return ConsulResult(peers, is_current=is_current)
 
     def _is_unchanged(self) -> Callable[[], bool]:
-        node, leader_id, members = self._node, self._leader_id(), self._node.machine.members
-        return lambda: self._leader_id() == leader_id and node.machine.members is members
+        member, leader_id, members = self._member, self._leader_id(), self._member.machine.members
+        return lambda: self._leader_id() == leader_id and member.machine.members is members
 
     def _leader_id(self) -> int:
         """Returns 0 on an isolated member, so that local agents leave it."""
-        return 0 if self._node.cluster.is_isolated else self._node.leader_id
+        return 0 if self._member.cluster.is_isolated else self._member.leader_id
 
     async def _version(self, _req: ConsulRequest) -> ConsulResult:
         return ConsulResult(
@@ -115,9 +115,9 @@ class ClusterEndpoints:
     async def _members(self, req: ConsulRequest) -> ConsulResult:
         servers = await servers_of(self._context)
         visible = [each for each in servers if is_visible(req.permissions, "node", each.name)]
-        return ConsulResult([self._member(each) for each in visible])
+        return ConsulResult([self._describe(each) for each in visible])
 
-    def _member(self, server: Server) -> dict[str, Any]:
+    def _describe(self, server: Server) -> dict[str, Any]:
         return {
             "Name": server.name,
             "Addr": server.host,
@@ -148,7 +148,9 @@ class ClusterEndpoints:
         datacenter = self._context.datacenter
         agent = agent_of(req, self._context)
         Authorizer(self._context).require_privileged("agent", agent, Access.READ)
-        own = [each for each in await servers_of(self._context) if each.id == self._node.member_id]
+        own = [
+            each for each in await servers_of(self._context) if each.id == self._member.member_id
+        ]
         return ConsulResult(
             {
                 "Config": {
@@ -162,9 +164,9 @@ class ClusterEndpoints:
                 },
                 "DebugConfig": DEBUG_CONFIG,
                 "Coord": None,
-                "Member": self._member(own[0]) if own else None,
+                "Member": self._describe(own[0]) if own else None,
                 "Stats": {
-                    "consul": {"server": "true", "leader": str(self._node.is_leader).lower()}
+                    "consul": {"server": "true", "leader": str(self._member.is_leader).lower()}
                 },
                 "Meta": {},
             }
@@ -172,13 +174,13 @@ class ClusterEndpoints:
 
     async def _raft(self, req: ConsulRequest) -> ConsulResult:
         Authorizer(self._context).require_privileged("operator", "", Access.READ)
-        await confirm_read(self._node, req)
+        await confirm_read(self._member, req)
         servers = [
             {
                 "ID": node_id(each.name),
                 "Node": each.name,
                 "Address": each.address,
-                "Leader": each.id == self._node.leader_id,
+                "Leader": each.id == self._member.leader_id,
                 "ProtocolVersion": "3",
                 "Voter": each.voter,
             }

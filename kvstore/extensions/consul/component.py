@@ -32,7 +32,7 @@ from kvstore.server.interface import (
     serving_api,
     usage_errors,
 )
-from kvstore.store.node.interface import Node, cleaning_up, earliest_clock_ms
+from kvstore.store.member.interface import Member, cleaning_up, earliest_clock_ms
 
 _RESERVED_PREFIX: Final = "/kvstore/"
 """The key prefix reserved for the cluster's internal data."""
@@ -60,7 +60,7 @@ async def _running(
     context: ComponentContext,
 ) -> AsyncIterator[None]:
     context.api.parts.add(consul)
-    imports = ConsulService(context.node, context.api.interceptors)
+    imports = ConsulService(context.member, context.api.interceptors)
     imports.datacenter = datacenter
     imports.register(context.api.table)
     if context.sockets["listen-consul"]:
@@ -68,10 +68,10 @@ async def _running(
         context.while_serving.append(api)
 
     async def cleanup() -> None:
-        await delete_expired_tokens(context.node, datacenter)
-        await delete_orphaned_notes(context.node, consul.kv_prefix)
+        await delete_expired_tokens(context.member, datacenter)
+        await delete_orphaned_notes(context.member, consul.kv_prefix)
 
-    async with cleaning_up(context.node, cleanup), AsyncExitStack() as connections:
+    async with cleaning_up(context.member, cleanup), AsyncExitStack() as connections:
         if datacenters is not None:
             connections.push_async_callback(datacenters.close)
             # They close before the API does, which would otherwise wait for forwarded requests.
@@ -82,13 +82,13 @@ async def _running(
         yield
 
 
-async def delete_expired_tokens(node: Node, datacenter: str) -> None:
+async def delete_expired_tokens(member: Member, datacenter: str) -> None:
     """Runs on every member with Consul flags, because the leader may have none."""
-    if node.users.state.enabled and any(node.users.state.acl.shards):
+    if member.users.state.enabled and any(member.users.state.acl.shards):
         await load("kvstore.extensions.consul.acl.store")
         from kvstore.extensions.consul.acl.store import AclStore
 
-        await AclStore(node, datacenter).delete_expired(await earliest_clock_ms(node))
+        await AclStore(member, datacenter).delete_expired(await earliest_clock_ms(member))
 
 
 class ConsulService(GrpcService):
@@ -102,19 +102,19 @@ class ConsulService(GrpcService):
     @rpc("ImportAcl")
     async def import_acl(self, request: pb.ImportAclRequest, call: Call) -> pb.ImportAclResponse:
         """Lists the ACL records of one kind, or writes one that comes from a Consul cluster."""
-        await self._node.linearize()
-        if not self._node.users.state.enabled:
+        await self._member.linearize()
+        if not self._member.users.state.enabled:
             text = (
                 "authentication is disabled, so all requests are allowed; run `kvstore auth enable`"
             )
             raise EtcdError(Code.FAILED_PRECONDITION, text)
-        if self._node.users.permissions(call.principal) is not None:
+        if self._member.users.permissions(call.principal) is not None:
             raise PERMISSION_DENIED  # authentication was enabled after the request arrived
         await load("kvstore.extensions.consul.acl.store")
         from kvstore.extensions.consul.acl.store import AclStore
 
         PRINCIPAL.set(call.principal)
-        self._store = self._store or AclStore(self._node, self.datacenter)
+        self._store = self._store or AclStore(self._member, self.datacenter)
         records = await self._store.serve_import(request.kind, request.id, request.record)
         return pb.ImportAclResponse(records=records, datacenter=self.datacenter)
 

@@ -41,7 +41,7 @@ class EventEndpoints:
     """Endpoints under `/v1/event/`."""
 
     def __init__(self, context: ServerContext, watches: KeyWatches, leases: Leases) -> None:
-        self._node = context.node
+        self._member = context.member
         self._authenticator = context.authenticator
         self._authorizer = Authorizer(context)
         self._watches = watches
@@ -55,7 +55,7 @@ class EventEndpoints:
         """Stores a new event and evicts the oldest ones beyond the limit."""
         self._authorizer.require("event", req.require_name("name"))
         payload = await req.body(limits.EVENT_BYTES_MAX)
-        revision, (existing,) = await read_ranges(self._node, [_oldest_first(keys_only=True)])
+        revision, (existing,) = await read_ranges(self._member, [_oldest_first(keys_only=True)])
         event: dict[str, Any] = {
             "ID": _new_id(revision),
             "Name": req.name,
@@ -68,7 +68,7 @@ class EventEndpoints:
         writes = [delete_op(kv.key) for kv in existing.kvs[: 1 - limits.EVENTS_MAX]]
         async with self._leases.granted(limits.EVENT_TTL_S) as lease:
             writes.append(put_op(EVENTS + event["ID"].encode(), value, lease))
-            await write(self._node, TxnRequest(success=writes))
+            await write(self._member, TxnRequest(success=writes))
         return ConsulResult(event)
 
     async def list(self, req: ConsulRequest) -> ConsulResult:
@@ -93,7 +93,7 @@ class EventEndpoints:
 
     async def _read(self, req: ConsulRequest) -> RevisionedResult:
         name = req.text("name")
-        revision, result = await read_listing(self._node, _oldest_first())
+        revision, result = await read_listing(self._member, _oldest_first())
         events = []
         permissions = self._authenticator.permissions()
         async for kv in time_sliced(result.kvs):

@@ -18,7 +18,7 @@ from kvstore.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvstore.store.node.interface import Node, ReadResult, awaited
+from kvstore.store.member.interface import Member, ReadResult, awaited
 
 _LOG = logging.getLogger(__name__)
 _RETRY_S: Final = 0.5
@@ -26,7 +26,7 @@ _RETRY_S: Final = 0.5
 
 
 async def sync_keys(
-    node: Node,
+    member: Member,
     start: bytes,
     end: bytes,
     on_load: Callable[[Sequence[Any], int], Awaitable[None]],
@@ -40,20 +40,20 @@ async def sync_keys(
     request = RangeRequest(key=start, range_end=end, serializable=True)
     while True:
         try:
-            result: ReadResult = await awaited(lambda done: node.kv.range(request, done))
+            result: ReadResult = await awaited(lambda done: member.kv.range(request, done))
             await on_load(RangeResponse.FromString(result.body).kvs, result.revision)
-            await _watch(node, start, end, result.revision + 1, on_event)
+            await _watch(member, start, end, result.revision + 1, on_event)
         except EtcdError as error:
             _LOG.info("reloading keys from %s after an error: %s", start.decode(), error)
             await asyncio.sleep(_RETRY_S)
 
 
 async def _watch(
-    node: Node, start: bytes, end: bytes, revision: int, on_event: Callable[[Event], None]
+    member: Member, start: bytes, end: bytes, revision: int, on_event: Callable[[Event], None]
 ) -> None:
     """Delivers events until the watch is canceled by a compaction."""
     woken = asyncio.Event()
-    stream = node.kv.watches.open(woken.set)
+    stream = member.kv.watches.open(woken.set)
     create = WatchCreateRequest(key=start, range_end=end, start_revision=revision)
     try:
         stream.request(WatchRequest(create_request=create))

@@ -67,7 +67,7 @@ class QueryEndpoints:
 
     def __init__(self, context: ServerContext, reader: ServiceReader) -> None:
         self._context = context
-        self._node = context.node
+        self._member = context.member
         self._authorizer = Authorizer(context)
         self._reader = reader
         self._parsed: tuple[int, dict[tuple[bytes, int], Query | None]] = 0, {}
@@ -104,7 +104,7 @@ class QueryEndpoints:
         if self._authorizer.rules is not None:
             self._require_write(_check_exists(req.name, queries))
         deletion = delete_op(QUERIES + bytes_of(req.name))
-        await write(self._node, TxnRequest(success=[deletion]))
+        await write(self._member, TxnRequest(success=[deletion]))
         # Reported after the write, so that only an authorized client learns whether it existed.
         _check_exists(req.name, queries)
         return ConsulResult(body=b"")
@@ -123,13 +123,15 @@ class QueryEndpoints:
             if query["Session"] and not await self._is_session(query["Session"]):
                 raise _failed(f"invalid session {json.dumps(query['Session'])}")
             unchanged = unchanged_since(revision, QUERIES, QUERIES_END)
-            if not await write(self._node, TxnRequest(compare=[unchanged], success=[put])):
+            if not await write(self._member, TxnRequest(compare=[unchanged], success=[put])):
                 raise ConflictError
 
         await self._context.registry.writes.run((QUERIES,), attempt)
 
     async def _is_session(self, id_: str) -> bool:
-        _, (stored,) = await read_values(self._node, [SESSIONS + bytes_of(id_.lower())], stale=True)
+        _, (stored,) = await read_values(
+            self._member, [SESSIONS + bytes_of(id_.lower())], stale=True
+        )
         return stored is not None
 
     def _require_write(self, query: Query) -> None:
@@ -148,15 +150,15 @@ class QueryEndpoints:
 
     async def _read(self, *, only_readable: bool = False) -> tuple[int, list[Query]]:
         """Like `_read_local`, once the member has caught up."""
-        await self._node.linearize()
+        await self._member.linearize()
         return await self._read_local(only_readable=only_readable)
 
     async def _read_local(self, *, only_readable: bool) -> tuple[int, list[Query]]:
         """Returns all queries, or with `only_readable` those whose keys a user may read."""
         revision, parsed = self._parsed
-        if revision != self._node.revision:
+        if revision != self._member.revision:
             request = RangeRequest(key=QUERIES, range_end=QUERIES_END)
-            revision, (result,) = await read_ranges(self._node, [request], stale=True)
+            revision, (result,) = await read_ranges(self._member, [request], stale=True)
             parsed = {
                 (kv.key, kv.mod_revision): parsed.get((kv.key, kv.mod_revision)) or _parse(kv)
                 async for kv in time_sliced(result.kvs)
@@ -172,7 +174,7 @@ class QueryEndpoints:
 
     async def _get(self, req: ConsulRequest) -> ConsulResult:
         _check_id(id_ := req.name)
-        await confirm_read(self._node, req)
+        await confirm_read(self._member, req)
         revision, queries = await self._read_local(only_readable=True)
         for query in queries:
             if query["ID"] == id_:
@@ -185,7 +187,7 @@ class QueryEndpoints:
 
     async def all(self, req: ConsulRequest) -> ConsulResult:
         """Lists all queries."""
-        await confirm_read(self._node, req)
+        await confirm_read(self._member, req)
         revision, queries = await self._read_local(only_readable=True)
         return ConsulResult(
             [_rendered(each) for each in queries if self._is_listed(each)], revision

@@ -36,7 +36,7 @@ from kvstore.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvstore.registry.interface import PRINCIPAL, not_written, permit_key
-from kvstore.store.node.interface import Node, ReadResult, awaited, read_metered
+from kvstore.store.member.interface import Member, ReadResult, awaited, read_metered
 from kvstore.store.statemachine import ApplyResult, CommandKind, Job, StateView, UserPermissions
 
 # ---- keys ----------------------------------------------------------------------------------------
@@ -53,33 +53,38 @@ def kv_prefix(context: ServerContext) -> bytes:
 
 
 async def read_ranges(
-    node: Node, requests: Sequence[RangeRequest], *, stale: bool = False
+    member: Member, requests: Sequence[RangeRequest], *, stale: bool = False
 ) -> tuple[int, list[RangeResponse]]:
     """Returns the revision and a response for each request, without checking permissions. With
     `stale`, reads this member's local state."""
     request = TxnRequest(success=[RequestOp(request_range=each) for each in requests])
-    result: ReadResult = await awaited(lambda done: node.kv.read_txn(request, stale, done))
+    result: ReadResult = await awaited(lambda done: member.kv.read_txn(request, stale, done))
     found = TxnResponse.FromString(result.body).responses
     return result.revision, [each.response_range for each in found]
 
 
-def peek_values(node: Node, keys: Sequence[bytes]) -> list[StoredValue | None] | None:
+def peek_values(member: Member, keys: Sequence[bytes]) -> list[StoredValue | None] | None:
     """Like a stale `read_values` that does not wait. Returns None if it would have to."""
-    found = node.kv.peek(keys)
+    found = member.kv.peek(keys)
     if found is None:
         return None
     return [None if each is None else stored_value(KeyValue.FromString(each)) for each in found]
 
 
 async def read_values(
-    node: Node, keys: Sequence[bytes], *, stale: bool = False
+    member: Member, keys: Sequence[bytes], *, stale: bool = False
 ) -> tuple[int, list[StoredValue | None]]:
     """Like `read_ranges`, for single keys."""
     if not stale:
-        await node.linearize()
-    if len(keys) <= limits.INLINE_READ_KEYS_MAX and (values := peek_values(node, keys)) is not None:
-        return node.revision, values
-    revision, found = await read_ranges(node, [RangeRequest(key=each) for each in keys], stale=True)
+        await member.linearize()
+    if (
+        len(keys) <= limits.INLINE_READ_KEYS_MAX
+        and (values := peek_values(member, keys)) is not None
+    ):
+        return member.revision, values
+    revision, found = await read_ranges(
+        member, [RangeRequest(key=each) for each in keys], stale=True
+    )
     return revision, [stored_value(each.kvs[0]) if each.kvs else None for each in found]
 
 
@@ -88,7 +93,7 @@ async def keep_note(context: ServerContext, current: KeyValue, txn: TxnRequest) 
     name = current.key.removeprefix(kv_prefix(context))
     if name == current.key or not (current.version and txn.success[0].HasField("request_put")):
         return
-    _, (note, lock) = await read_values(context.node, (NOTES + name, LOCKS + name))
+    _, (note, lock) = await read_values(context.member, (NOTES + name, LOCKS + name))
     stored = assemble_entry(name, stored_value(current), note, lock)
     if stored.entry is not None and stored.note == current.mod_revision:
         if is_held := bool(stored.entry.session) and not stored.entry.ends_with_session:
@@ -97,7 +102,7 @@ async def keep_note(context: ServerContext, current: KeyValue, txn: TxnRequest) 
             txn.success.add(request_put=PutRequest(key=NOTES + name, value=text, ignore_lease=True))
 
 
-async def read_listing(node: Node, request: RangeRequest) -> tuple[int, RangeResponse]:
+async def read_listing(member: Member, request: RangeRequest) -> tuple[int, RangeResponse]:
     """Returns the revision and a local range, with memory reserved for listing it as JSON."""
 
     def reading(view: StateView) -> Job[tuple[int, list[bytes]]]:
@@ -106,7 +111,7 @@ async def read_listing(node: Node, request: RangeRequest) -> tuple[int, RangeRes
         return view.revision, result.chunks
 
     copies = 2 * limits.RESULT_COPIES  # the decoded range stays in memory
-    revision, chunks = await read_metered(node.kv, reading, copies=copies, linearizable=False)
+    revision, chunks = await read_metered(member.kv, reading, copies=copies, linearizable=False)
     return revision, RangeResponse.FromString(b"".join(chunks))
 
 
@@ -116,7 +121,7 @@ def result_meter() -> ResultMeter:
 
 
 async def read_pages(
-    node: Node,
+    member: Member,
     prefix: bytes,
     meter: ResultMeter | None = None,
     *,
@@ -132,7 +137,7 @@ async def read_pages(
         serializable=True,
         keys_only=keys_only,
     )
-    async for at, body, _ in node.kv.range_chunks(request, limits.PAGE_BYTES):
+    async for at, body, _ in member.kv.range_chunks(request, limits.PAGE_BYTES):
         kvs = RangeResponse.FromString(body).kvs
         overhead = limits.LISTED_KEY_BYTES if keys_only else limits.ENTRY_BYTES
         if meter is None or meter.add(len(body) + overhead * len(kvs)):
@@ -161,13 +166,13 @@ def responses(stream: Any) -> Iterator[WatchResponse]:
             yield WatchResponse.FromString(message)
 
 
-async def write(node: Node, request: TxnRequest) -> int:
+async def write(member: Member, request: TxnRequest) -> int:
     """Commits a transaction. Returns its revision, or 0 if a condition failed.
 
     The client needs permission for every operation. The caller must limit the number of operations,
     because the etcd API's limit is not applied here.
     """
-    return await write_encoded(node, request.SerializeToString(), quota_cost(request))
+    return await write_encoded(member, request.SerializeToString(), quota_cost(request))
 
 
 def quota_cost(request: TxnRequest) -> int:
@@ -175,14 +180,14 @@ def quota_cost(request: TxnRequest) -> int:
     return sum(put_cost(op.request_put) for op in request.success[:] if op.HasField("request_put"))
 
 
-async def write_encoded(node: Node, payload: bytes, cost: int, term: int = 0) -> int:
+async def write_encoded(member: Member, payload: bytes, cost: int, term: int = 0) -> int:
     """Like `write`. A `term` is a further condition: the log entry must belong to it."""
-    check_quota(node, cost)
-    if len(payload) > node.config.max_request_bytes:
-        raise BodyTooLargeError(len(payload), node.config.max_request_bytes)
+    check_quota(member, cost)
+    if len(payload) > member.config.max_request_bytes:
+        raise BodyTooLargeError(len(payload), member.config.max_request_bytes)
     try:
         result: ApplyResult = await awaited(
-            lambda done: node.write(CommandKind.TXN, payload, done, PRINCIPAL.get(), term)
+            lambda done: member.write(CommandKind.TXN, payload, done, PRINCIPAL.get(), term)
         )
     except EtcdError as error:
         # The session or the term has ended in the meantime.
@@ -192,10 +197,10 @@ async def write_encoded(node: Node, payload: bytes, cost: int, term: int = 0) ->
     return result.revision if result.body.startswith(_SUCCEEDED) else 0
 
 
-async def submit(node: Node, kind: CommandKind, request: Any) -> None:
+async def submit(member: Member, kind: CommandKind, request: Any) -> None:
     """Submits a command as the client. Raises client-facing errors."""
     try:
-        await node.write_async(kind, request.SerializeToString(), PRINCIPAL.get())
+        await member.write_async(kind, request.SerializeToString(), PRINCIPAL.get())
     except EtcdError as error:
         raise not_written(error) from None
 
@@ -206,18 +211,18 @@ async def submit(node: Node, kind: CommandKind, request: Any) -> None:
 class Leases:
     """Grants, renews and revokes leases on one member."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, member: Member) -> None:
+        self._member = member
 
     @asynccontextmanager
     async def granted(self, ttl_s: int) -> AsyncIterator[int]:
         """Grants a lease for the writes in the block, and revokes it if the block fails. Until
         then the client cannot renew it, so it is kept alive."""
-        lease = self._node.leases.new_id()
+        lease = self._member.leases.new_id()
         try:
-            with self._node.renewals.keeping_alive((lease,), PRINCIPAL.get()):
+            with self._member.renewals.keeping_alive((lease,), PRINCIPAL.get()):
                 request = LeaseGrantRequest(ID=lease, TTL=ttl_s)
-                await submit(self._node, CommandKind.LEASE_GRANT, request)
+                await submit(self._member, CommandKind.LEASE_GRANT, request)
                 yield lease
         except BaseException:  # includes cancellation when the client disconnects
             with suppress(EtcdError):
@@ -232,7 +237,7 @@ class Leases:
         Revokes the lease and returns False if a leader change has reordered the entries, or if
         `confirm`, which runs once they are applied, returns False.
         """
-        node, principal = self._node, PRINCIPAL.get()
+        member, principal = self._member, PRINCIPAL.get()
         grant = LeaseGrantRequest(ID=lease, TTL=ttl_s).SerializeToString()
         outcome: asyncio.Future[EtcdError | None] = asyncio.get_running_loop().create_future()
 
@@ -242,9 +247,9 @@ class Leases:
 
         is_written = False
         try:
-            with node.renewals.keeping_alive((lease,), principal):
-                node.write(CommandKind.LEASE_GRANT, grant, done, principal)
-                revision = await write(node, request)
+            with member.renewals.keeping_alive((lease,), principal):
+                member.write(CommandKind.LEASE_GRANT, grant, done, principal)
+                revision = await write(member, request)
                 if (error := await outcome) is not None:
                     raise error
                 is_written = revision != 0 and await confirm()
@@ -259,7 +264,7 @@ class Leases:
     async def revoke(self, lease: int) -> None:
         """Revokes a lease and deletes its keys. Idempotent."""
         try:
-            await submit(self._node, CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=lease))
+            await submit(self._member, CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=lease))
         except EtcdError as error:
             if error != LEASE_NOT_FOUND:
                 raise
@@ -270,13 +275,13 @@ class Leases:
         The client needs write permission for every key attached to the lease. If `key` is the only
         one, the check needs no round trip to other members.
         """
-        node = self._node
+        member = self._member
         if not key:
-            return await node.renewals.renew(lease, PRINCIPAL.get())
-        if node.leases.try_renew(lease):
+            return await member.renewals.renew(lease, PRINCIPAL.get())
+        if member.leases.try_renew(lease):
             return True
-        permitted = node.users.state.enabled
-        permit_key(node, key)
+        permitted = member.users.state.enabled
+        permit_key(member, key)
         return bool(
-            await awaited(lambda done: node.leases.keep_alive(lease, done, permitted=permitted))
+            await awaited(lambda done: member.leases.keep_alive(lease, done, permitted=permitted))
         )

@@ -80,7 +80,7 @@ class TxnEndpoint:
 
     def __init__(self, context: ServerContext, store: KeyStore, view: ConsulView) -> None:
         self._context = context
-        self._node = context.node
+        self._member = context.member
         self._store = store
         self._view = view
         self.routes = {("PUT", "txn"): self.run}
@@ -96,7 +96,7 @@ class TxnEndpoint:
         if not operations:
             return ConsulResult({"Results": [], "Errors": None})
         reads = _only_reads(operations)
-        stale = may_be_stale(self._node, req.max_stale_s)
+        stale = may_be_stale(self._member, req.max_stale_s)
         caught_up = bool(reads) and await self._store.prepare_reads(reads, stale=stale)
         is_compact = caught_up and not req.has("pretty") and self._context.registry.has_leader
         if is_compact and (text := self._render(reads, _ANY_SIZE)):
@@ -128,14 +128,14 @@ class TxnEndpoint:
         with suppress(ApiError):
             reads = _only_reads(read_operations(json_of(body)))
         if reads:
-            self._node.kv.confirm(confirmed)
+            self._member.kv.confirm(confirmed)
         else:
             done(None, None)
 
     def _render(self, reads: list[KvOperation], size_max: int) -> bytes | None:
         """Returns the response to reads if the index has it, and it is below `size_max` bytes."""
         rows = self._store.indexed_reads(reads)
-        text = _READS_BODY % (b'},{"KV":'.join(rows), self._node.revision) if rows else b""
+        text = _READS_BODY % (b'},{"KV":'.join(rows), self._member.revision) if rows else b""
         return text if 0 < len(text) < size_max else None
 
     async def _evaluate(
@@ -147,7 +147,7 @@ class TxnEndpoint:
     ) -> ConsulResult:
         """Runs any operations. A denial is one of the errors in a 409 response, so one by an
         outdated authentication state is retried here."""
-        auth = self._node.users.state
+        auth = self._member.users.state
         keys = [(at, each) for at, each in enumerate(operations) if isinstance(each, KvOperation)]
         if any(each.verb == "lock" for _, each in keys):
             await rule_out_disconnect(req.request)
@@ -179,7 +179,7 @@ class TxnEndpoint:
                 ]
                 await catalog_ops.finish()
         denied = any(isinstance(reason, DeniedError) for _, reason in failed)
-        if denied and may_retry and await self._node.users.is_outdated(auth):
+        if denied and may_retry and await self._member.users.is_outdated(auth):
             note_retry()
             return await self.run(req, may_retry=False)
         if failed:
@@ -325,7 +325,7 @@ class CatalogOperations:
         operations: Sequence[tuple[int, ObjectOperation]],
     ) -> None:
         """`operations` pairs each operation with its index in the transaction."""
-        self._member = context.node
+        self._member = context.member
         self._authorizer = Authorizer(context)
         self._context = context
         self._view = view

@@ -43,7 +43,7 @@ def configure(settings: Settings, _notes: list[str]) -> Component:
 
     def component(context: ComponentContext) -> None:
         api = context.api
-        service = api.parts.add(DiagnosticsService(context.node, api.interceptors, api.table))
+        service = api.parts.add(DiagnosticsService(context.member, api.interceptors, api.table))
         service.flags = redacted_flags(settings)
         service.register(api.table)
         api.table.waiting.add(f"{service.path}Report")

@@ -15,7 +15,7 @@ from kvstore.errors import Code, EtcdError
 from kvstore.extensions.doctor.prefix_sizes import PrefixSizes
 from kvstore.frontends.grpc.interface import Call, GrpcService, Interceptors, MethodTable, rpc
 from kvstore.pb import diagnostics_pb2 as pb
-from kvstore.store.node.interface import BACKUP_STATUS, Node
+from kvstore.store.member.interface import BACKUP_STATUS, Member
 from kvstore.store.statemachine import AuthMethod, Principal
 
 AUDIT_RULES: Final = AuditRules(service_rules("kvstore.diagnostics.v1.Diagnostics", "Report"))
@@ -28,8 +28,8 @@ class DiagnosticsService(GrpcService):
 
     path = "/kvstore.diagnostics.v1.Diagnostics/"
 
-    def __init__(self, node: Node, interceptors: Interceptors, table: MethodTable) -> None:
-        super().__init__(node, interceptors)
+    def __init__(self, member: Member, interceptors: Interceptors, table: MethodTable) -> None:
+        super().__init__(member, interceptors)
         self._table = table
         self.flags: Mapping[str, str] = {}
         """The redacted server flags."""
@@ -47,7 +47,7 @@ class DiagnosticsService(GrpcService):
                 f"kvstore: duration of {longest} ms is too long: use at most {_DURATION_MAX_MS}",
             )
         response = pb.ReportResponse(
-            time_ms=self._node.wall_ms(),
+            time_ms=self._member.wall_ms(),
             version=build_id(),
             build=build(),
             platform=f"Python {platform.python_version()} {platform.system()} {platform.machine()}",
@@ -59,11 +59,11 @@ class DiagnosticsService(GrpcService):
         if request.metrics:
             from prometheus_client import generate_latest
 
-            response.metrics = generate_latest(self._node.status.metrics.registry).decode()
+            response.metrics = generate_latest(self._member.status.metrics.registry).decode()
             # The method is registered only if backups are scheduled.
             with suppress(EtcdError):
-                status = await self._node.peer_rpc.call(
-                    self._node.member_id, BACKUP_STATUS, None, 1.0
+                status = await self._member.peer_rpc.call(
+                    self._member.member_id, BACKUP_STATUS, None, 1.0
                 )
                 last = status.get("last") if isinstance(status, dict) else None
                 response.has_backup = bool(last)
@@ -75,7 +75,7 @@ class DiagnosticsService(GrpcService):
         if request.scan_ms:
             await self._scan_prefixes(request.scan_ms / 1000, response)
         # The member may have caught up meanwhile, perhaps with the cluster's first user.
-        self._node.users.permit_admin(self._interceptors.principal_of(call))
+        self._member.users.permit_admin(self._interceptors.principal_of(call))
         return response
 
     async def _sample_clients(self, seconds: float, response: pb.ReportResponse) -> None:
@@ -101,7 +101,7 @@ class DiagnosticsService(GrpcService):
 
     async def _scan_prefixes(self, seconds: float, response: pb.ReportResponse) -> None:
         sizes, space = PrefixSizes(), response.space
-        space.service_history_bytes = await self._node.kv.read_async(
+        space.service_history_bytes = await self._member.kv.read_async(
             lambda view: view.journal_bytes(), linearizable=False
         )
         with suppress(TimeoutError):
@@ -114,7 +114,7 @@ class DiagnosticsService(GrpcService):
         for prefix, keys, live, history in sizes.largest(_LISTED):
             response.prefixes.add(prefix=prefix, keys=keys, size_bytes=live, history_bytes=history)
         # Keys do not record who wrote them, so name the users that may.
-        auth = self._node.users.state
+        auth = self._member.users.state
         for name in sorted(auth.users) if auth.enabled else ():
             permissions = auth.permissions(Principal(AuthMethod.CERTIFICATE, name))
             for each in response.prefixes:
@@ -140,7 +140,7 @@ class DiagnosticsService(GrpcService):
     async def _key_sizes(
         self, position: bytes, is_history: bool
     ) -> tuple[list[tuple[bytes, int]], bytes | None]:
-        return await self._node.kv.read_async(
+        return await self._member.kv.read_async(
             lambda view: view.history_sizes(position) if is_history else view.key_sizes(position),
             linearizable=False,
         )

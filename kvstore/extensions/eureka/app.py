@@ -41,7 +41,7 @@ _ANY: Final = "*"
 
 def make_app(context: ServerContext) -> web.Application:
     """Creates the aiohttp application for the Eureka listeners."""
-    catalog, clock = context.registry.catalog, context.node.clock
+    catalog, clock = context.registry.catalog, context.member.clock
     tracker = ChangeTracker(catalog, clock)
     lists = ListCache(catalog, tracker, clock)
 
@@ -60,7 +60,7 @@ class _Router(AuthenticatedApi):
 
     def __init__(self, context: ServerContext, lists: ListCache) -> None:
         super().__init__(context)
-        self._clock = context.node.wall_ms
+        self._clock = context.member.wall_ms
         self._page = {"GET": StatusPage(context, lists).show}
         read = ReadEndpoints(context.registry.catalog, lists)
         write = WriteEndpoints(context)

@@ -33,7 +33,7 @@ class WriteEndpoints:
     """Handlers of the write endpoints."""
 
     def __init__(self, context: ServerContext) -> None:
-        self._node = context.node
+        self._member = context.member
         self._registry = context.registry
         self._authenticator = context.authenticator
 
@@ -60,7 +60,7 @@ class WriteEndpoints:
         revives = requested.reported is Status.UP
         with self._registry.keeping_alive((), (name,), PRINCIPAL.get(), revives):
             await self._registry.catch_up()
-            permit_key(self._node, instance_key(name))
+            permit_key(self._member, instance_key(name))
             await self._registry.writes.run((instance_key(name),), attempt)
         return empty(NO_CONTENT)
 
@@ -115,8 +115,8 @@ class WriteEndpoints:
         stored = self._stored(name)
         revives = stored is None or not _must_register(stored, client_dirty_ms)
         with self._registry.keeping_alive((), (name,), PRINCIPAL.get(), revives):
-            await self._node.linearize()
-        permit_key(self._node, instance_key(name))
+            await self._member.linearize()
+        permit_key(self._member, instance_key(name))
         return True
 
     async def _heartbeat(self, name: InstanceName, permitted: bool) -> bool:

@@ -37,7 +37,7 @@ class StatusPage:
     """One member's status page."""
 
     def __init__(self, context: ServerContext, lists: ListCache) -> None:
-        self._node = context.node
+        self._member = context.member
         self._registry = context.registry
         self._lists = lists
 
@@ -56,7 +56,7 @@ class StatusPage:
         return web.Response(body="\n".join(parts).encode(errors="replace"), headers=_HEADERS)
 
     def _head(self, req: EurekaRequest) -> Iterator[str]:
-        name = escape(self._node.config.name)
+        name = escape(self._member.config.name)
         yield f"<!doctype html><html lang=en><meta charset=utf-8><title>{name}: services</title>"
         yield f"<style>{_STYLE}</style><h1>Services</h1>"
         leader = (

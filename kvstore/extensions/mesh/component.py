@@ -25,7 +25,7 @@ from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.frontends.grpc.interface import GrpcApi
 from kvstore.registry.interface import RegistryService
 from kvstore.server.interface import Component, ComponentContext, Settings, reject_if
-from kvstore.store.node.interface import Node, cleaning_up
+from kvstore.store.member.interface import Member, cleaning_up
 
 _MESH_DOMAIN: Final = re.compile(r"[a-z0-9]([a-z0-9._-]{0,253}[a-z0-9])?")
 """The syntax of a SPIFFE trust domain."""
@@ -56,26 +56,26 @@ def build_identity_config(settings: Settings) -> IdentityConfig:
 
 
 def add_services(
-    api: GrpcApi, node: Node, registry: RegistryService | None, identities: IdentityConfig
+    api: GrpcApi, member: Member, registry: RegistryService | None, identities: IdentityConfig
 ) -> None:
     """Registers the RPCs for certificates and, with a registry, for resources and API keys."""
     table, interceptors = api.table, api.interceptors
-    authorities = AuthorityStore(node, api.secrets.cipher)
+    authorities = AuthorityStore(member, api.secrets.cipher)
     api.secrets.others.append(authorities)
-    IdentityService(node, interceptors, authorities, identities).register(table)
+    IdentityService(member, interceptors, authorities, identities).register(table)
     if registry is not None and api.members is not None:
         mesh = MeshComponents(
-            MeshConfigSource(registry.catalog, identities.domain), ProxyCollector(node)
+            MeshConfigSource(registry.catalog, identities.domain), ProxyCollector(member)
         )
         MeshApi(registry, interceptors, *api.parts.add(mesh)).register(table)
-        api.parts.add(GatewayService(node, interceptors, api.members)).register(table)
+        api.parts.add(GatewayService(member, interceptors, api.members)).register(table)
 
 
 @asynccontextmanager
 async def _running(identities: IdentityConfig, context: ComponentContext) -> AsyncIterator[None]:
     api, registry = context.api, context.registry.service
     identities = replace(identities, users_authorities=context.trusted_cas)
-    add_services(api, context.node, registry, identities)
+    add_services(api, context.member, registry, identities)
     discovery, quotas = DiscoveryService(registry, api), QuotaService(registry, api)
     discovery.register()
     quotas.register()
@@ -83,7 +83,7 @@ async def _running(identities: IdentityConfig, context: ComponentContext) -> Asy
     context.metrics.registry.register(discovery)
     context.on_shutdown.append(discovery.close)
     try:
-        async with cleaning_up(context.node, partial(delete_old_records, context.node)):
+        async with cleaning_up(context.member, partial(delete_old_records, context.member)):
             yield
     finally:
         await quotas.close()

@@ -1,7 +1,7 @@
 """Distributed tracing: OpenTelemetry spans for sampled client requests.
 
 `component` wraps the member's RPCs and HTTP handlers, and `exporter` builds and sends the spans in
-a thread. `kvstore.store.node.stages` records where a request spends its time.
+a thread. `kvstore.store.member.stages` records where a request spends its time.
 """
 
 from kvstore.base.extension import Extension

@@ -24,15 +24,15 @@ async def tracing(config: TracingConfig, context: ComponentContext) -> AsyncIter
     from kvstore.extensions.tracing.exporter import Exporter
     from kvstore.extensions.tracing.http_requests import tracing_middleware
 
-    node = context.node
-    member = {
-        "kvstore.member.name": node.config.name,
-        "kvstore.member.id": f"{node.member_id:x}",
-        "kvstore.cluster.id": f"{node.cluster.id:x}",
+    member = context.member
+    attributes = {
+        "kvstore.member.name": member.config.name,
+        "kvstore.member.id": f"{member.member_id:x}",
+        "kvstore.cluster.id": f"{member.cluster.id:x}",
     }
-    exporter = await asyncio.to_thread(Exporter, config, member, context.metrics.registry)
+    exporter = await asyncio.to_thread(Exporter, config, attributes, context.metrics.registry)
     sampler = Sampler(config.rate_per_million, exporter)
-    node.status.record_stages()
+    member.status.record_stages()
     trace_methods(context.api.table, sampler)
     context.middlewares.append(tracing_middleware(sampler))
     _LOG.info(

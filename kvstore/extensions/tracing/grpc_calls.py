@@ -19,7 +19,7 @@ from kvstore.frontends.grpc.interface import (
     UnaryMethod,
     UnaryResult,
 )
-from kvstore.store.node.interface import TraceScope
+from kvstore.store.member.interface import TraceScope
 
 _SERVER_ERRORS: Final = frozenset(
     (

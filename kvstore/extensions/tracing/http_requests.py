@@ -13,7 +13,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.extensions.tracing.requests import RequestTrace, Sampler
 from kvstore.frontends.http.interface import TracingMiddleware, exchange_of
-from kvstore.store.node.interface import TraceScope
+from kvstore.store.member.interface import TraceScope
 
 _PROBES: Final = ("/health", "/livez", "/readyz", "/metrics")
 _ROUTE: Final = re.compile(

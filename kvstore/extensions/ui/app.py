@@ -53,8 +53,8 @@ class WebUi(AuthenticatedApi):
         self._write_access = WriteAccess(context)
         self._static_files = StaticFiles()
         self._calls = context.calls
-        self._login = LoginHandlers(self._logins, context.node.cluster.id)
-        self.stats = MemberStats(context.node, context.calls.table)
+        self._login = LoginHandlers(self._logins, context.member.cluster.id)
+        self.stats = MemberStats(context.member, context.calls.table)
         self._catalog = context.registry.catalog
         service_list = ServiceList(self._catalog)
         self._events = EventHandlers(context, service_list)

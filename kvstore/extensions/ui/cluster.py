@@ -21,14 +21,14 @@ from kvstore.extensions.ui.request import ApiRequest
 from kvstore.extensions.ui.response import json_bytes, respond_json
 from kvstore.frontends.grpc.interface import MethodTable, UnaryMethod
 from kvstore.frontends.http.interface import ServerContext
-from kvstore.store.node.interface import BACKUP_STATUS, Node
+from kvstore.store.member.interface import BACKUP_STATUS, Member
 
 
 class ClusterHandlers:
     """Serves this member's view of the cluster."""
 
     def __init__(self, context: ServerContext, stats: MemberStats) -> None:
-        self._node = context.node
+        self._member = context.member
         self._stats = stats
         self._lock = asyncio.Lock()
         self._built_at = float("-inf")
@@ -47,12 +47,12 @@ class ClusterHandlers:
         return respond_json(self._body)
 
     async def _build(self) -> dict[str, Any]:
-        node = self._node
-        status = cluster_status(node)
-        members = node.machine.members
+        member = self._member
+        status = cluster_status(member)
+        members = member.machine.members
         numbers = [int(each["id"], 16) for each in status["members"]]
         all_stats, backup = await asyncio.gather(
-            asyncio.gather(*map(self._fetch_stats, numbers)), backup_status(node)
+            asyncio.gather(*map(self._fetch_stats, numbers)), backup_status(member)
         )
         newest = max((each["raft_index"] for each in all_stats if each), default=0)
         for each, number, stats in zip(status["members"], numbers, all_stats, strict=True):
@@ -61,14 +61,14 @@ class ClusterHandlers:
             if stats:
                 each["lag"] = max(newest - stats["applied_index"], 0)
                 each.update(stats)
-        return {"revision": node.revision, **status, "alarms": alarms(node), "backup": backup}
+        return {"revision": member.revision, **status, "alarms": alarms(member), "backup": backup}
 
     async def _fetch_stats(self, member: int) -> dict[str, Any]:
         """Returns a member's statistics, or an empty dict if it is unresponsive or runs an
         incompatible version."""
-        if member == self._node.member_id:
+        if member == self._member.member_id:
             return self._stats.report()
-        response = await self._node.peer_rpc.try_call(
+        response = await self._member.peer_rpc.try_call(
             member, STATS_METHOD, None, limits.STATS_TIMEOUT_S
         )
         return response if isinstance(response, dict) and "applied_index" in response else {}
@@ -108,8 +108,8 @@ class _TeeDurations(FastHistogram):
 class MemberStats:
     """Samples the request rate and latency of one member."""
 
-    def __init__(self, node: Node, table: MethodTable) -> None:
-        self._node = node
+    def __init__(self, member: Member, table: MethodTable) -> None:
+        self._member = member
         self._table = table
         self._durations = FastHistogram(_BOUNDS_S)
         self._requested_at = 0.0
@@ -123,7 +123,7 @@ class MemberStats:
         self._requested_at = loop.time()
         if self._sampler is None or self._sampler.done():
             self._sampler = loop.create_task(self._sample(), name="web UI statistics")
-        status = self._node.status.endpoint()
+        status = self._member.status.endpoint()
         return {
             "version": status.version,
             "kvstore_version": __version__,
@@ -132,8 +132,8 @@ class MemberStats:
             "store_bytes": status.db_size,
             "store_in_use_bytes": status.db_in_use,
             "quota_bytes": status.quota,
-            "quota_charged_bytes": self._node.maintenance.quota.charged_bytes,
-            "disk_free_bytes": self._node.maintenance.disk.free_bytes,
+            "quota_charged_bytes": self._member.maintenance.quota.charged_bytes,
+            "disk_free_bytes": self._member.maintenance.disk.free_bytes,
             "problems": status.errors,
             "requests": list(self._requests),
             "latency_ms": list(self._latency_ms),
@@ -177,12 +177,12 @@ class MemberStats:
 # The state of scheduled backups, collected from the members that take them.
 
 
-async def backup_status(node: Node) -> dict[str, Any] | None:
+async def backup_status(member: Member) -> dict[str, Any] | None:
     """Returns None if no reachable member has a backup destination."""
-    members = [node.member_id, *node.cluster.connected_members]
+    members = [member.member_id, *member.cluster.connected_members]
     responses = await asyncio.gather(
         *(
-            node.peer_rpc.try_call(each, BACKUP_STATUS, None, limits.STATS_TIMEOUT_S)
+            member.peer_rpc.try_call(each, BACKUP_STATUS, None, limits.STATS_TIMEOUT_S)
             for each in members
         )
     )

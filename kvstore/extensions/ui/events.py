@@ -240,7 +240,7 @@ class EventHandlers:
     def _watch_keys(self, req: ApiRequest, listener: _Listener) -> asyncio.Task[None]:
         prefix = req.key("keys")
         range_end = prefix_end(prefix) or b"\0"
-        self._context.node.users.permit_range(PRINCIPAL.get(), prefix or b"\0", range_end)
+        self._context.member.users.permit_range(PRINCIPAL.get(), prefix or b"\0", range_end)
         key_watch = asyncio.create_task(
             watch_keys(
                 self._context.calls,
@@ -248,7 +248,7 @@ class EventHandlers:
                 prefix,
                 listener.sent_revisions["keys"],
                 listener.put_keys,
-                lambda: self._context.node.revision,
+                lambda: self._context.member.revision,
             ),
             name="web UI key watch",
         )
@@ -353,8 +353,8 @@ class EventHandlers:
                 listener.close()
 
     def _cluster_event(self) -> bytes:
-        node = self._context.node
-        payload: dict[str, Any] = {"cluster": cluster_status(node), "alarms": alarms(node)}
+        member = self._context.member
+        payload: dict[str, Any] = {"cluster": cluster_status(member), "alarms": alarms(member)}
         return f"event: cluster\ndata: {json_text(payload)}\n".encode()
 
 

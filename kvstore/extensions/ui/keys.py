@@ -25,7 +25,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.registry.interface import PRINCIPAL
-from kvstore.store.node.interface import read_metered
+from kvstore.store.member.interface import read_metered
 from kvstore.store.statemachine import UserPermissions, prefix_end
 
 _KV: Final = "/etcdserverpb.KV/"
@@ -73,7 +73,7 @@ class KeyHandlers(HandlerGroup):
         """GET /keys"""
         prefix, delimiter = req.key("prefix"), req.key("delimiter")
         start, limit = max(_cursor(req.text("after")), prefix), req.number("limit")
-        revision = self._node.revision
+        revision = self._member.revision
         folders: dict[bytes, str] = {}
         keys: list[str] = []
         next_cursor = ""
@@ -132,8 +132,8 @@ class KeyHandlers(HandlerGroup):
     async def _history(self, req: ApiRequest) -> web.StreamResponse:
         """Returns the versions of a key, newest first."""
         key, before = req.keys["key"], req.number("revision")
-        self._node.users.permit_range(PRINCIPAL.get(), key, b"")
-        versions, next_cursor = await self._node.kv.read_async(
+        self._member.users.permit_range(PRINCIPAL.get(), key, b"")
+        versions, next_cursor = await self._member.kv.read_async(
             lambda view: view.versions(key, before, limits.VERSIONS_MAX, limits.VERSIONS_BYTES_MAX),
             linearizable=False,
         )
@@ -143,16 +143,16 @@ class KeyHandlers(HandlerGroup):
             )
             for revision, kv in versions
         ]
-        self._node.users.permit_range(PRINCIPAL.get(), key, b"")
+        self._member.users.permit_range(PRINCIPAL.get(), key, b"")
         return respond(
-            {"revision": self._node.revision, "versions": versions_json, "next": next_cursor}
+            {"revision": self._member.revision, "versions": versions_json, "next": next_cursor}
         )
 
     async def _list_level(
         self, span: tuple[bytes, bytes | None], cut: int, delimiter: bytes, limit: int
     ) -> Any:
         return await read_metered(
-            self._node.kv,
+            self._member.kv,
             lambda view: view.list_level(span, cut, delimiter, limit),
             copies=limits.LISTED_KEY_COPIES,
             linearizable=False,

@@ -36,7 +36,7 @@ class WebUiMount:
             (r"/api{path:(/[\s\S]*)?}", self.handle),  # keys may contain newlines
         )
         """(path, handler) pairs, for all HTTP methods."""
-        context.node.cluster.register_rpc(STATS_METHOD, self._serve_stats)
+        context.member.cluster.register_rpc(STATS_METHOD, self._serve_stats)
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         return await (await self._load()).handle(request)

@@ -14,7 +14,7 @@ from kvstore.extensions.ui.write_access import WriteAccess
 from kvstore.frontends.http.interface import ServerContext
 from kvstore.pb.names import alarm_name
 from kvstore.registry.interface import PRINCIPAL
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 
 _CLEARED_BY: Final = {
     "NOSPACE": "kvstore compact REVISION; kvstore defrag --cluster; kvstore alarm disarm",
@@ -22,18 +22,18 @@ _CLEARED_BY: Final = {
 }
 
 
-def cluster_status(node: Node) -> dict[str, Any]:
+def cluster_status(member: Member) -> dict[str, Any]:
     """Returns the members and the overall health of the cluster."""
-    members = node.machine.members
-    connected = {node.member_id, *node.cluster.connected_members}
-    leader = node.leader_id
+    members = member.machine.members
+    connected = {member.member_id, *member.cluster.connected_members}
+    leader = member.leader_id
     voters = [each.id for each in members.values() if not each.is_learner]
     reached = sum(each in connected for each in voters)
     return {
-        "id": f"{node.cluster.id:x}",
-        "healthy": bool(leader) and 2 * reached > len(voters) and not node.status.alarms(),
+        "id": f"{member.cluster.id:x}",
+        "healthy": bool(leader) and 2 * reached > len(voters) and not member.status.alarms(),
         "leader": members[leader].name if leader in members else "",
-        "member": node.config.name,
+        "member": member.config.name,
         "members": [
             {
                 "id": f"{each.id:x}",
@@ -47,13 +47,13 @@ def cluster_status(node: Node) -> dict[str, Any]:
     }
 
 
-def alarms(node: Node) -> list[dict[str, str]]:
+def alarms(member: Member) -> list[dict[str, str]]:
     """Returns the active alarms, each with the commands that clear it."""
-    members = node.machine.members
+    members = member.machine.members
     active = []
-    for member, number in node.status.alarms():
-        unknown = f"{member:x}" if member else "unknown member"
-        name = members[member].name if member in members else unknown
+    for member_id, number in member.status.alarms():
+        unknown = f"{member_id:x}" if member_id else "unknown member"
+        name = members[member_id].name if member_id in members else unknown
         kind = alarm_name(number)
         active.append({"member": name, "alarm": kind, "clear": _CLEARED_BY.get(kind, "")})
     return active
@@ -75,7 +75,7 @@ class OverviewHandlers(HandlerGroup):
         principal = PRINCIPAL.get()
         return respond(
             {
-                "cluster": cluster_status(self._node),
+                "cluster": cluster_status(self._member),
                 "services": {
                     "total": len(rows),
                     "unhealthy": bisect_left(rows, HEALTHY, key=lambda each: each.health),
@@ -88,6 +88,6 @@ class OverviewHandlers(HandlerGroup):
                 if principal is not None and self._authenticator.enabled
                 else "",
                 "may_write": self._write_access.may_change(req.request),
-                "alarms": alarms(self._node),
+                "alarms": alarms(self._member),
             }
         )

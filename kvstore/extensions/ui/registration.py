@@ -99,7 +99,7 @@ class RegistrationHandlers(HandlerGroup):
 
         with registry.keeping_alive((), (name,), PRINCIPAL.get(), revives=False):
             await registry.catch_up()
-            permit_key(self._node, instance_key(name))
+            permit_key(self._member, instance_key(name))
             return await registry.writes.run((instance_key(name),), attempt)
 
     async def heartbeat(self, req: ApiRequest) -> web.StreamResponse:
@@ -120,7 +120,7 @@ class RegistrationHandlers(HandlerGroup):
     async def deregister(self, req: ApiRequest) -> web.StreamResponse:
         """DELETE /services/{service}/instances/{id}"""
         name = req.instance()
-        permit_key(self._node, instance_key(name))
+        permit_key(self._member, instance_key(name))
         last = (await self._registry.deregister(name, req.text("reason"))).last
         instance_json = representations.entry(last) if last and last.instance else None
         return respond({"existed": last is not None, "instance": instance_json})
@@ -128,7 +128,7 @@ class RegistrationHandlers(HandlerGroup):
     async def set_status(self, req: ApiRequest) -> web.StreamResponse:
         """POST /services/{service}/instances/{id}/status"""
         name = req.instance()
-        permit_key(self._node, instance_key(name))
+        permit_key(self._member, instance_key(name))
         body = await req.string_fields("status", "reported", "reason", "expected")
         if ("status" in body) == ("reported" in body):
             reject(

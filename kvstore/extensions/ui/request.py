@@ -101,7 +101,7 @@ class HandlerGroup:
 
     def __init__(self, context: ServerContext) -> None:
         self._context = context
-        self._node = context.node
+        self._member = context.member
         self._registry = context.registry
         self._calls = context.calls
         self._authenticator = context.authenticator

@@ -184,7 +184,7 @@ class HistoryHandlers(HandlerGroup):
         if req.text("until"):
             until = await self._registry.history.revision_at(self._time(req, "until"))
             if not until:
-                body = {"revision": self._node.revision, "events": [], "more": False}
+                body = {"revision": self._member.revision, "events": [], "more": False}
                 return respond({**body, "kept_since": await self._oldest_time()})
         limit = req.number("limit")
         events = await self._registry.history.since(
@@ -197,7 +197,7 @@ class HistoryHandlers(HandlerGroup):
         permit(self._authenticator, service)
         serialized = await json_list(reversed(events[:limit]), representations.history_event)
         return respond_json(
-            f'{{"revision":{self._node.revision},"events":{serialized},'
+            f'{{"revision":{self._member.revision},"events":{serialized},'
             f'"more":{json_text(len(events) > limit)},'
             f'"kept_since":{json_text(await self._oldest_time())}}}'.encode()
         )
@@ -224,6 +224,6 @@ class HistoryHandlers(HandlerGroup):
         try:
             # An unescaped plus in a UTC offset is decoded as a space.
             normalized = text.replace(" ", "+") if "T" in text.upper() else text
-            return parse_timestamp(normalized, self._node.wall_ms())
+            return parse_timestamp(normalized, self._member.wall_ms())
         except (BadValueError, OverflowError) as error:
             reject(f"{name}: {error}")

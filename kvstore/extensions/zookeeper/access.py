@@ -31,7 +31,7 @@ from kvstore.frontends.grpc.interface import (
 )
 from kvstore.pb import rpc_pb2
 from kvstore.security.interface import digest_of
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 from kvstore.store.statemachine import AuthMethod, Principal
 
 _LOG = logging.getLogger(__name__)
@@ -41,8 +41,8 @@ _WARNING_INTERVAL_S: Final = 10.0
 class AccessPolicy:
     """Looks up permissions for all connections of a member."""
 
-    def __init__(self, node: Node, api: GrpcApi, settings: ZooKeeperSettings) -> None:
-        self.node = node
+    def __init__(self, member: Member, api: GrpcApi, settings: ZooKeeperSettings) -> None:
+        self.member = member
         self.authenticator = api.authenticator
         self.slow_requests = api.table.slow_requests
         self.settings = settings
@@ -59,7 +59,7 @@ class AccessPolicy:
     @property
     def stale(self) -> bool:
         """Whether this member's users and permissions may be out of date."""
-        return self.enabled and self.node.maintenance.staleness.error is not None
+        return self.enabled and self.member.maintenance.staleness.error is not None
 
     def permissions(self, principal: Principal | None) -> tuple[bool, bool]:
         """Returns whether a principal may read the tree, and whether it may also change it."""
@@ -77,7 +77,7 @@ class AccessPolicy:
 
     def warn(self, address: str, principal: Principal | None) -> None:
         """Logs why a client is denied, which ZooKeeper's error codes cannot express."""
-        now = self.node.clock()
+        now = self.member.clock()
         if now - self._warned_at < _WARNING_INTERVAL_S:
             return
         self._warned_at = now
@@ -173,7 +173,7 @@ class ConnectionAccess:
         logins = policy.logins
         pairs = [each.decode(errors="replace").partition(":")[::2] for each in self.pending]
         self.pending = {}
-        await policy.node.linearize()
+        await policy.member.linearize()
         tried = False
         tokens = [logins.by_token(password, peer) for _, password in pairs]
         for (name, password), principal in zip(pairs, tokens, strict=True):

@@ -12,7 +12,7 @@ from typing import Final
 from kvstore import __version__
 from kvstore.base.async_interface import shielded
 from kvstore.extensions.zookeeper.connection import Listener
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 
 _VERSION: Final = f"3.9.0-kvstore-{__version__}, built on 01/01/1970 00:00 UTC"
 """Clients choose features by the number, and some parsers require a date."""
@@ -24,8 +24,8 @@ _COUNTING_SHARE: Final = 100
 class FourLetterCommands:
     """Runs the commands of one listener."""
 
-    def __init__(self, node: Node, listener: Listener) -> None:
-        self._node = node
+    def __init__(self, member: Member, listener: Listener) -> None:
+        self._member = member
         self._listener = listener
         self._started = monotonic()
         self._counting: asyncio.Task[int] | None = None
@@ -55,10 +55,16 @@ class FourLetterCommands:
 
     @property
     def _mode(self) -> str:
-        node = self._node
-        if len(node.machine.members) == 1:
+        member = self._member
+        if len(member.machine.members) == 1:
             return "standalone"
-        return "leader" if node.is_leader else "observer" if node.cluster.is_learner else "follower"
+        return (
+            "leader"
+            if member.is_leader
+            else "observer"
+            if member.cluster.is_learner
+            else "follower"
+        )
 
     def _summary(self, nodes: int, *, with_clients: bool) -> list[str]:
         listener = self._listener
@@ -78,7 +84,7 @@ class FourLetterCommands:
             f"Sent: {metrics.sent}",
             f"Connections: {len(listener.connections)}",
             f"Outstanding: {metrics.outstanding}",
-            f"Zxid: {self._node.revision:#x}",
+            f"Zxid: {self._member.revision:#x}",
             f"Mode: {self._mode}",
             f"Node count: {nodes}",
         ]
@@ -103,9 +109,9 @@ class FourLetterCommands:
         }
         if self._mode == "leader":
             # Solr compares this number with the followers that it can reach.
-            members = self._node.machine.members
+            members = self._member.machine.members
             followers = sum(
-                not members[each].is_learner for each in self._node.cluster.connected_members
+                not members[each].is_learner for each in self._member.cluster.connected_members
             )
             values["followers"] = values["synced_followers"] = followers
         return values
@@ -117,7 +123,7 @@ class FourLetterCommands:
             "secureClientPort": ports.get(True, -1),
             "minSessionTimeout": settings.min_timeout_ms,
             "maxSessionTimeout": settings.max_timeout_ms,
-            "serverId": self._node.member_id % 2**63,
+            "serverId": self._member.member_id % 2**63,
         }
 
     async def _count_nodes(self) -> int:

@@ -193,7 +193,7 @@ def _require_certificates(settings: Settings, flag: str) -> None:
 
 def _component(settings: ZooKeeperSettings, context: ComponentContext) -> None:
     context.api.parts.add(settings)
-    imports = ZooKeeperService(context.node, context.api.interceptors)
+    imports = ZooKeeperService(context.member, context.api.interceptors)
     imports.register(context.api.table)
     context.while_serving.append(_serving(settings, imports, context))
 
@@ -207,10 +207,10 @@ async def _serving(
     from kvstore.extensions.zookeeper.listener import ZooKeeperListener
     from kvstore.extensions.zookeeper.server import ZooKeeperServer
 
-    node = context.node
+    member = context.member
     async with contextlib.AsyncExitStack() as stack:
-        server = ZooKeeperServer(node, settings.prefix, settings)
-        protection = asyncio.create_task(node.users.keep_protected(settings.prefix))
+        server = ZooKeeperServer(member, settings.prefix, settings)
+        protection = asyncio.create_task(member.users.keep_protected(settings.prefix))
         stack.push_async_callback(cancel_and_wait, protection)
         server.start()
         stack.push_async_callback(server.stop)
@@ -218,11 +218,11 @@ async def _serving(
             await load("kvstore.extensions.zookeeper.bridge.bridge")
             from kvstore.extensions.zookeeper.bridge.bridge import Bridge
 
-            bridge = Bridge(node, context.registry.catalog, server.tree, settings.services_path)
+            bridge = Bridge(member, context.registry.catalog, server.tree, settings.services_path)
             server.write_policy = bridge.ownership
             await stack.enter_async_context(bridge.running())
         imports.importer = partial(import_nodes, server.tree, settings=settings)
-        listener = ZooKeeperListener(node, context.api, server)
+        listener = ZooKeeperListener(member, context.api, server)
         stack.push_async_callback(listener.stop)
         context.metrics.registry.register(listener.metrics)
         tls = context.tls_acceptor("zookeeper")

@@ -38,15 +38,15 @@ class ZooKeeperService(GrpcService):
         self, request: pb.RaiseRevisionRequest, call: Call
     ) -> pb.RaiseRevisionResponse:
         """Makes new zxids exceed those of another ensemble."""
-        node, revision = self._node, request.revision
+        member, revision = self._member, request.revision
         if not 0 < revision <= _REVISION_MAX:
             raise EtcdError(
                 Code.INVALID_ARGUMENT,
                 f"kvstore: cannot raise the revision to {revision}: use 1 to {_REVISION_MAX}",
             )
-        if revision <= node.revision:
-            return pb.RaiseRevisionResponse(revision=node.revision)
-        await node.maintenance.features.demand(RAISE_REVISION)
+        if revision <= member.revision:
+            return pb.RaiseRevisionResponse(revision=member.revision)
+        await member.maintenance.features.demand(RAISE_REVISION)
         payload = revision.to_bytes(8)
-        result = await node.write_async(CommandKind.RAISE_REVISION, payload, call.principal)
+        result = await member.write_async(CommandKind.RAISE_REVISION, payload, call.principal)
         return pb.RaiseRevisionResponse(revision=result.revision)

@@ -45,14 +45,14 @@ async def import_nodes(
     count = len(request.nodes)
     if count > _NODES_MAX or len({node.path for node in request.nodes}) < count:
         raise ValidationError(f"got {count} nodes: send at most {_NODES_MAX}, each path once")
-    await tree.node.maintenance.features.demand(ZOOKEEPER)
+    await tree.member.maintenance.features.demand(ZOOKEEPER)
     for _ in range(_ATTEMPTS):
         results, operations = await tree.scan(partial(_plan, request, settings), linearizable=True)
         code: int = Code.OK
         if operations and not request.dry_run:
             code = (await tree.write(operations)).code
         if code == Code.OK:
-            limit = tree.node.config.max_request_bytes - len(tree.prefix) - _ENTRY_OVERHEAD_BYTES
+            limit = tree.member.config.max_request_bytes - len(tree.prefix) - _ENTRY_OVERHEAD_BYTES
             return pb.ImportNodesResponse(results=results, max_node_bytes=limit)
         if code == Code.QUOTA_EXCEEDED:
             raise errors.NO_SPACE

@@ -16,7 +16,7 @@ from kvstore.extensions.zookeeper.connection import Connection
 from kvstore.extensions.zookeeper.metrics import ZooKeeperMetrics
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from kvstore.frontends.grpc.interface import GrpcApi
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 
 _LOG = logging.getLogger(__name__)
 _SWEEP_S: Final = 1.0
@@ -26,11 +26,11 @@ _WARNING_INTERVAL_S: Final = 10.0
 class ZooKeeperListener:
     """Connects sockets to a `ZooKeeperServer`."""
 
-    def __init__(self, node: Node, api: GrpcApi, server: ZooKeeperServer) -> None:
+    def __init__(self, member: Member, api: GrpcApi, server: ZooKeeperServer) -> None:
         self.server = server
-        self.policy = AccessPolicy(node, api, server.settings)
+        self.policy = AccessPolicy(member, api, server.settings)
         self.metrics = ZooKeeperMetrics(server)
-        self.run_command: Callable[[str], Awaitable[str]] = FourLetterCommands(node, self).run
+        self.run_command: Callable[[str], Awaitable[str]] = FourLetterCommands(member, self).run
         self.connections: dict[Connection, None] = {}
         self.ports: dict[bool, int] = {}
         """The first plaintext (False) and TLS (True) port."""

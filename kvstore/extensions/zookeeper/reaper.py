@@ -15,7 +15,7 @@ from typing import Final
 from kvstore.base.async_interface import wait_event
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.zookeeper.tree import Tree
-from kvstore.store.node.interface import Ages
+from kvstore.store.member.interface import Ages
 from kvstore.store.statemachine import Job
 from kvstore.store.statemachine.znodes import Reap, TreeView
 
@@ -46,8 +46,8 @@ class Reaper:
         self._tree = tree
         self._ended: set[int] = set()
         self._scan_at = 0.0
-        self._ages = Ages(tree.node, trusted_s=2 * SCAN_INTERVAL_S)
-        self._started_at = tree.node.clock()
+        self._ages = Ages(tree.member, trusted_s=2 * SCAN_INTERVAL_S)
+        self._started_at = tree.member.clock()
         self._wake = asyncio.Event()
 
     def session_ended(self, session_id: int) -> None:
@@ -88,14 +88,14 @@ class Reaper:
                 await asyncio.sleep(_RETRY_S)
 
     async def _reap_sessions(self) -> None:
-        node = self._tree.node
-        await wait_event(self._wake, self._scan_at - node.clock())
+        member = self._tree.member
+        await wait_event(self._wake, self._scan_at - member.clock())
         await self._yield_to_leader()
         self._wake.clear()
         ended, self._ended = self._ended, set()
         try:
-            if node.clock() >= self._scan_at:
-                self._scan_at = node.clock() + SCAN_INTERVAL_S
+            if member.clock() >= self._scan_at:
+                self._scan_at = member.clock() + SCAN_INTERVAL_S
                 await self._close(await self._tree.scan(TreeView.orphaned_sessions))
             else:
                 await self.close_sessions(ended)
@@ -106,22 +106,22 @@ class Reaper:
     async def _reap_nodes(self) -> None:
         tree = self._tree
         await self._yield_to_leader()
-        next_at = tree.node.clock() + SCAN_INTERVAL_S
+        next_at = tree.member.clock() + SCAN_INTERVAL_S
         async with self._ages.sweeping():
             due = await tree.scan(lambda view: view.reapable(self._age_s), linearizable=True)
         for start in range(0, len(due), _CONCURRENT_COMMANDS):
             chunk = due[start : start + _CONCURRENT_COMMANDS]
             await asyncio.gather(*[tree.write([Reap(path)], time_ms=at) for path, at in chunk])
-        await asyncio.sleep(next_at - tree.node.clock())
+        await asyncio.sleep(next_at - tree.member.clock())
 
     def _age_s(self, path: str, modified_ms: int) -> float:
         """After an outage or a restore, a TTL node's owner gets time to reconnect and modify it."""
         age_s = self._ages.age_s(path, modified_ms)
-        running_s = self._tree.node.clock() - self._started_at
+        running_s = self._tree.member.clock() - self._started_at
         return min(age_s, running_s) if running_s < _START_GRACE_S else age_s
 
     async def _yield_to_leader(self) -> None:
-        if not self._tree.node.is_leader:
+        if not self._tree.member.is_leader:
             await asyncio.sleep(_FOLLOWER_DELAY_S)
 
     async def _close(self, session_ids: list[int]) -> None:

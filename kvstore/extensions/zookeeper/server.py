@@ -22,7 +22,7 @@ from kvstore.extensions.zookeeper.reaper import Reaper
 from kvstore.extensions.zookeeper.session import Session, WritePolicy
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.extensions.zookeeper.watches import WatchTable
-from kvstore.store.node.interface import MAX_RENEWALS_PER_CALL, Node, Renewal
+from kvstore.store.member.interface import MAX_RENEWALS_PER_CALL, Member, Renewal
 from kvstore.store.statemachine.znodes import Acl, NodeEvent, Perm, TreeView, permits
 
 _TICK_S: Final = 0.2
@@ -34,10 +34,10 @@ class ZooKeeperServer:
     """Serves ZooKeeper sessions from a running member."""
 
     def __init__(
-        self, node: Node, prefix: bytes, settings: ZooKeeperSettings | None = None
+        self, member: Member, prefix: bytes, settings: ZooKeeperSettings | None = None
     ) -> None:
         self.settings = settings or ZooKeeperSettings()
-        self.tree = Tree(node, prefix)
+        self.tree = Tree(member, prefix)
         self.reaper = Reaper(self.tree)
         self.write_policy: WritePolicy | None = None
         self.watches: WatchTable[Session] = WatchTable()
@@ -46,7 +46,7 @@ class ZooKeeperServer:
         """The connections that own a session, by its ID."""
         self.disconnected: list[Session] = []
         """The connections closed since the last tick whose last request still needs a renewal."""
-        self._node = node
+        self._member = member
         self._leader_seen_at = -float("inf")
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -72,11 +72,16 @@ class ZooKeeperServer:
     @property
     def serving(self) -> bool:
         """Whether this member accepts sessions. It continues to during a normal election."""
-        node = self._node
-        if not self._tasks or node.stopped or node.maintenance.disk.fenced or not self.tree.enabled:
+        member = self._member
+        if (
+            not self._tasks
+            or member.stopped
+            or member.maintenance.disk.fenced
+            or not self.tree.enabled
+        ):
             return False
-        grace_s = _LEADERLESS_ELECTIONS * node.cluster.timing.election_s
-        return bool(node.leader_id) or node.clock() - self._leader_seen_at < grace_s
+        grace_s = _LEADERLESS_ELECTIONS * member.cluster.timing.election_s
+        return bool(member.leader_id) or member.clock() - self._leader_seen_at < grace_s
 
     def connection(self, client: Client) -> Session:
         """Returns the state machine for a new connection."""
@@ -105,8 +110,8 @@ class ZooKeeperServer:
         ]
         if not triggered:
             return
-        self._node.kv.watches.has_notified = True
-        with self._node.machine.peek() as view:
+        self._member.kv.watches.has_notified = True
+        with self._member.machine.peek() as view:
             tree = TreeView(view, self.tree.prefix)
             # A multi can have thousands of events with one long ACL.
             readers: dict[tuple[Acl, ...], dict[Session, bool]] = {}
@@ -142,8 +147,8 @@ class ZooKeeperServer:
             await asyncio.sleep(min(_TICK_S, self.settings.min_timeout_ms / 10_000))
 
     def _tick(self) -> None:
-        now = self._node.clock()
-        if self._node.leader_id:
+        now = self._member.clock()
+        if self._member.leader_id:
             self._leader_seen_at = now
         due, self.disconnected = self.disconnected, []
         if not self.serving:
@@ -157,11 +162,11 @@ class ZooKeeperServer:
             if session.timeout_ms and self._check(session, now)
         ]
         # Without a leader, renewals would only pile up.
-        for start in range(0, len(due) if self._node.leader_id else 0, MAX_RENEWALS_PER_CALL):
+        for start in range(0, len(due) if self._member.leader_id else 0, MAX_RENEWALS_PER_CALL):
             chunk = due[start : start + MAX_RENEWALS_PER_CALL]
             ids = [session.id for session in chunk]
             done = partial(self._renewed, chunk, now)
-            self._node.leases.renew(Renewal(ids, permitted=True, wait=False), done)
+            self._member.leases.renew(Renewal(ids, permitted=True, wait=False), done)
 
     def _check(self, session: Session, now: float) -> bool:
         """Closes a connection that has timed out. Returns whether its lease needs a renewal."""

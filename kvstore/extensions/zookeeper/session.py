@@ -67,7 +67,7 @@ from kvstore.extensions.zookeeper.reads import (
 from kvstore.extensions.zookeeper.reaper import Reaper
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.extensions.zookeeper.watches import CHILDREN, WatchTable
-from kvstore.store.node.interface import SLICE_S
+from kvstore.store.member.interface import SLICE_S
 from kvstore.store.statemachine import MEMBER, ApplyResult, AuthState, CommandKind, Job, StateView
 from kvstore.store.statemachine.znodes import (
     GATED_SCHEMES,
@@ -178,11 +178,11 @@ class Session(Pipeline):
         self._sasl = SaslExchange(host.settings.sasl_passwords)
         self.closing = False
         """Whether the client's closeSession is being replicated."""
-        self.active_at = self.renewed_at = host.tree.node.clock()
+        self.active_at = self.renewed_at = host.tree.member.clock()
         self.renewal_due_at: float | None = None
         """The time of the oldest sign of life that has not renewed the lease yet."""
         self._host = host
-        self._node = host.tree.node
+        self._member = host.tree.member
         self._resumes = False
         self._has_ephemerals = False
         """Whether a session that is resumed without write permission has ephemeral nodes."""
@@ -197,7 +197,7 @@ class Session(Pipeline):
         """Starts the handshake."""
         if not self._host.serving:
             self.close("this member is not serving")
-        elif request.session_id and self._node.kv.paused and not self._node.is_leader:
+        elif request.session_id and self._member.kv.paused and not self._member.is_leader:
             # The password cannot be checked now, so the session could expire while it waits.
             self.close("this member is replacing its store")
         else:
@@ -207,7 +207,7 @@ class Session(Pipeline):
         """Executes queued requests, unless a resumed session may expire before its login."""
         awaits_login = self._resumes and self.timeout_ms and not self.epoch
         if awaits_login:
-            now, has_ended = self._node.clock(), self.id not in self._node.machine.leases
+            now, has_ended = self._member.clock(), self.id not in self._member.machine.leases
             if has_ended or now >= self._login_deadline or self.is_overdue(now):
                 self.close("the client has not logged in before its session could expire")
         super().process()
@@ -228,7 +228,7 @@ class Session(Pipeline):
             return TreeView(view, self._tree.prefix).ephemerals(self.id)
 
         if self.id:
-            self._node.kv.read(find, done, linearizable=False)
+            self._member.kv.read(find, done, linearizable=False)
 
     def connection_lost(self) -> None:
         """Discards the connection's requests and watches. The session lives until its timeout,
@@ -267,7 +267,7 @@ class Session(Pipeline):
     # ---- the handshake ---------------------------------------------------------------------
 
     async def _handshake(self, request: ConnectRequest) -> None:
-        settings, node, tree = self._host.settings, self._node, self._tree
+        settings, member, tree = self._host.settings, self._member, self._tree
         subject = self.client.certificate_name
         if subject:
             await self._add_identity(Identity("x509", subject))
@@ -278,7 +278,7 @@ class Session(Pipeline):
                 await tree.close_session(request.session_id)
                 self._report_expiry(request)
                 return
-            if record is None and request.session_id in node.machine.leases:
+            if record is None and request.session_id in member.machine.leases:
                 # Reporting an expiry would make the client continue on a different tree.
                 reason = (
                     f"lease {request.session_id:x} has no session under {tree.prefix!r}; give all "
@@ -301,17 +301,17 @@ class Session(Pipeline):
                 tree.prefix, self.id, timeout_ms, self._ttl_s(timeout_ms)
             )
         else:
-            await node.restored.wait_for_sessions()
-            if request.last_zxid > node.revision:
-                await node.linearize()
-            self.id, password = node.leases.new_id(), secrets.token_bytes(_PASSWORD_BYTES)
+            await member.restored.wait_for_sessions()
+            if request.last_zxid > member.revision:
+                await member.linearize()
+            self.id, password = member.leases.new_id(), secrets.token_bytes(_PASSWORD_BYTES)
             self._takeover = open_session_payload(
                 tree.prefix, self.id, timeout_ms, self._ttl_s(timeout_ms), _secret(password)
             )
-        if request.last_zxid > node.revision:
+        if request.last_zxid > member.revision:
             reason = (
                 f"the client has seen zxid {request.last_zxid}, but the cluster is at revision "
-                f"{node.revision}; restart the client"
+                f"{member.revision}; restart the client"
             )
             self.close(reason, logging.WARNING)
             return
@@ -324,7 +324,7 @@ class Session(Pipeline):
         # A client can log in only after the handshake, and must not cause writes before that.
         if self._may_hold_session():
             self._take_over(accept)
-        elif node.clock() >= self._login_deadline:
+        elif member.clock() >= self._login_deadline:
             self.client.warn(
                 "resuming a session requires a user with permission for the whole prefix; "
                 "check the client's credentials and roles"
@@ -335,7 +335,7 @@ class Session(Pipeline):
 
     def _was_ended_by_restore(self, request: ConnectRequest, record: SessionRecord) -> bool:
         """Returns whether the session's owner resumes it in a restored cluster."""
-        lease = self._node.machine.leases.get(request.session_id)
+        lease = self._member.machine.leases.get(request.session_id)
         is_owner = hmac.compare_digest(record.secret, _secret(request.password))
         return is_owner and lease is not None and lease.ended
 
@@ -357,7 +357,7 @@ class Session(Pipeline):
             and self.client.may_write
         )
         leases = [request.session_id] if renews else []
-        with self._node.renewals.keeping_alive(leases, MEMBER):
+        with self._member.renewals.keeping_alive(leases, MEMBER):
             return await self._tree.read(find, linearizable=True)
 
     async def _prepare_for_login(self, session_id: int) -> None:
@@ -366,8 +366,8 @@ class Session(Pipeline):
             paths = await self._tree.scan(lambda view: view.ephemerals(session_id))
             self._has_ephemerals = bool(paths)
         if not self._may_hold_session():
-            began = self._node.clock()
-            times = await self._node.leases.times(session_id, keys=False)
+            began = self._member.clock()
+            times = await self._member.leases.times(session_id, keys=False)
             self._login_deadline = began + times.ttl - _LOGIN_MARGIN_S
 
     def _may_hold_session(self) -> bool:
@@ -377,7 +377,7 @@ class Session(Pipeline):
 
     def _take_over(self, then: Callable[[], None]) -> None:
         """Opens the session or moves it to this connection."""
-        began = self._node.clock()
+        began = self._member.clock()
 
         def done(result: ApplyResult | None, error: EtcdError | None) -> None:
             if result is None or read_outcome(result.body).code:
@@ -390,7 +390,7 @@ class Session(Pipeline):
                 self._complete(then)
 
         def propose() -> None:
-            self._node.write(CommandKind.ZNODES, self._takeover, done, self.client.principal)
+            self._member.write(CommandKind.ZNODES, self._takeover, done, self.client.principal)
 
         self._busy = True
         if self._resumes:
@@ -402,7 +402,7 @@ class Session(Pipeline):
 
     def _ttl_s(self, timeout_ms: int) -> int:
         ttl_s = math.ceil(timeout_ms / 1000 + _RENEWAL_DELAY_S)
-        return max(ttl_s, self._node.machine.config.min_lease_ttl_s)
+        return max(ttl_s, self._member.machine.config.min_lease_ttl_s)
 
     def is_overdue(self, now: float) -> bool:
         """Returns whether the last confirmed renewal is so old that the session may soon expire."""
@@ -410,7 +410,7 @@ class Session(Pipeline):
 
     def _renew(self, then: Callable[[], None]) -> None:
         """Renews the lease without waiting for the server's next tick."""
-        began = self._node.clock()
+        began = self._member.clock()
 
         def done(ttl_s: int | None, error: EtcdError | None) -> None:
             if not ttl_s:
@@ -419,7 +419,7 @@ class Session(Pipeline):
                 self.renewed_at, self._login_deadline = max(self.renewed_at, began), math.inf
                 then()
 
-        self._node.leases.keep_alive(self.id, done, permitted=True)
+        self._member.leases.keep_alive(self.id, done, permitted=True)
 
     def _continue(self) -> None:
         self._busy = False
@@ -433,7 +433,7 @@ class Session(Pipeline):
         if not self.epoch and self._may_hold_session() and kind is not AddAuth:
             self._take_over(lambda: None)
         elif (
-            self.is_overdue(self._node.clock())
+            self.is_overdue(self._member.clock())
             and self.epoch
             and client.may_read
             and kind is not CloseSession
@@ -454,7 +454,7 @@ class Session(Pipeline):
             self._fail_auth(Code.SESSION_CLOSED_REQUIRE_SASL)
         elif kind is Write or kind is Multi:
             if not (client.may_write and self.epoch):
-                self._spawn(self._deny(self._node.users.state))
+                self._spawn(self._deny(self._member.users.state))
             else:
                 self._run(self._write())
         elif kind is Ping:
@@ -470,7 +470,7 @@ class Session(Pipeline):
         elif kind is Unsupported:
             self._reject(request.opcode)
         elif not client.may_read:
-            self._spawn(self._deny(self._node.users.state))
+            self._spawn(self._deny(self._member.users.state))
         elif kind in SCANS:
             self._spawn(self._scan(request))
         else:
@@ -478,7 +478,7 @@ class Session(Pipeline):
 
     async def _deny(self, auth: AuthState) -> None:
         """Denies the oldest request, or leaves it in the queue if `auth` was outdated."""
-        outdated = await self._node.users.is_outdated(auth)
+        outdated = await self._member.users.is_outdated(auth)
         self._complete(lambda: None if outdated else self._respond(Code.NO_AUTH))
 
     def _is_forbidden(self, request: Request) -> Job[bool]:
@@ -537,10 +537,10 @@ class Session(Pipeline):
                 self.process()
 
         self._busy = True
-        self._node.kv.read(execute, done, linearizable=synced, short=True)
+        self._member.kv.read(execute, done, linearizable=synced, short=True)
 
     def _execute_reads(self, tree: TreeView) -> None:
-        queue, clock = self._queue, self._node.clock
+        queue, clock = self._queue, self._member.clock
         deadline = clock() + SLICE_S
         for position in range(MAX_STEP_REQUESTS):
             if not queue or self._writing_paused or (position and clock() > deadline):
@@ -585,7 +585,7 @@ class Session(Pipeline):
 
     def _watch_children(self, path: str, zxid: int) -> None:
         """Sets the watch of a listing at `zxid`, or triggers it if the listing is outdated."""
-        with self._node.machine.peek() as view:
+        with self._member.machine.peek() as view:
             node = TreeView(view, self._tree.prefix).get(path)
         if node is None or node.stat.czxid > zxid:
             self.notify(jute.event(EventType.DELETED, path))
@@ -598,7 +598,7 @@ class Session(Pipeline):
         self._busy = True
         writes: list[Request] = []
         total_bytes = count = cost = 0
-        max_bytes = min(MAX_STEP_BYTES, self._node.config.max_request_bytes // 4)
+        max_bytes = min(MAX_STEP_BYTES, self._member.config.max_request_bytes // 4)
         for _, request, size, _ in list(islice(self._queue, MAX_STEP_REQUESTS)):
             total_bytes += size
             if type(request) is not Write and type(request) is not Multi:
@@ -645,21 +645,26 @@ class Session(Pipeline):
         self._run(self._propose(writes))
 
     def _propose(self, writes: list[Request]) -> Job[None]:
-        node = self._node
+        member = self._member
         operations = [_operations(request) for request in writes]
         payload = yield from encode_writes(
             Writes(
-                self._tree.prefix, self.id, self.epoch, node.wall_ms(), self.identities, operations
+                self._tree.prefix,
+                self.id,
+                self.epoch,
+                member.wall_ms(),
+                self.identities,
+                operations,
             )
         )
         estimator = WriteEstimator(
-            self._tree.keys, self.identities, node.machine.is_cached, node.kv.peek
+            self._tree.keys, self.identities, member.machine.is_cached, member.kv.peek
         )
         estimate = yield from estimator.estimate(operations)
         if not self.closed:
             self._ordering = True
             done = partial(self._applied, writes)
-            node.write(CommandKind.ZNODES, payload, done, self.client.principal, 0, estimate)
+            member.write(CommandKind.ZNODES, payload, done, self.client.principal, 0, estimate)
 
     def _applied(
         self, writes: list[Request], result: ApplyResult | None, error: EtcdError | None
@@ -699,7 +704,7 @@ class Session(Pipeline):
 
     def _is_full(self, cost: int) -> bool:
         try:
-            return self._node.maintenance.over_quota(cost)
+            return self._member.maintenance.over_quota(cost)
         except EtcdError as error:
             detach(error)
             return True
@@ -731,7 +736,7 @@ class Session(Pipeline):
             return
         self._busy = self.closing = True
         payload = close_session_payload(self._tree.prefix, self.id, self.epoch)
-        self._node.write(CommandKind.ZNODES, payload, done, MEMBER)
+        self._member.write(CommandKind.ZNODES, payload, done, MEMBER)
 
     # ---- identities ------------------------------------------------------------------------
 
@@ -748,7 +753,8 @@ class Session(Pipeline):
 
     def _is_login(self, entry: Acl) -> bool:
         return (
-            entry.scheme == "digest" and entry.id.partition(":")[0] in self._node.users.state.users
+            entry.scheme == "digest"
+            and entry.id.partition(":")[0] in self._member.users.state.users
         )
 
     def _has_masked_login(self, operation: Operation) -> bool:

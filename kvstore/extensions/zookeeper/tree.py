@@ -16,7 +16,7 @@ from typing import Final
 
 from kvstore.base.async_interface import TaskSet, cancel_and_wait
 from kvstore.errors import NO_SPACE, EtcdError, detach
-from kvstore.store.node.interface import Node, read_metered
+from kvstore.store.member.interface import Member, read_metered
 from kvstore.store.statemachine import (
     MEMBER,
     ZOOKEEPER,
@@ -65,10 +65,10 @@ of the member's work, and must not block."""
 class Tree:
     """The tree under `prefix`. ACLs do not apply to its methods."""
 
-    def __init__(self, node: Node, prefix: bytes) -> None:
-        self.node = node
+    def __init__(self, member: Member, prefix: bytes) -> None:
+        self.member = member
         self.prefix = prefix
-        self.revision = node.revision
+        self.revision = member.revision
         """The revision up to which changes have been published."""
         self.behind = False
         """Whether the store has changes that are not published yet."""
@@ -91,9 +91,9 @@ class Tree:
 
     def start(self, *, with_security: bool = False) -> None:
         """Starts publishing changes, and enables the features in the background."""
-        self.revision = self.node.revision
+        self.revision = self.member.revision
         # No prefix, because all changes advance `revision`.
-        self._unsubscribe = self.node.kv.subscribe(self._changed, is_watched=self.is_watched)
+        self._unsubscribe = self.member.kv.subscribe(self._changed, is_watched=self.is_watched)
         self._tasks.add(asyncio.create_task(self._enable(with_security)))
 
     async def stop(self) -> None:
@@ -104,7 +104,7 @@ class Tree:
     @property
     def enabled(self) -> bool:
         """Whether the cluster has enabled the tree, so that it can be written."""
-        return ZOOKEEPER in self.node.machine.features
+        return ZOOKEEPER in self.member.machine.features
 
     async def ready(self) -> None:
         """Waits until the tree can be written."""
@@ -113,11 +113,11 @@ class Tree:
     @property
     def security_enabled(self) -> bool:
         """Whether the cluster has enabled the `sasl` and `x509` schemes and super users."""
-        return ZOOKEEPER_SECURITY in self.node.machine.features
+        return ZOOKEEPER_SECURITY in self.member.machine.features
 
     async def enable_security(self) -> None:
         """Makes `security_enabled` true. Raises EtcdError without a quorum."""
-        await self.node.maintenance.features.demand(ZOOKEEPER_SECURITY)
+        await self.member.maintenance.features.demand(ZOOKEEPER_SECURITY)
 
     async def _enable(self, with_security: bool) -> None:
         await self._await_feature(ZOOKEEPER, "ZooKeeper clients")
@@ -127,14 +127,14 @@ class Tree:
             await self._await_feature(ZOOKEEPER_SECURITY, "ZooKeeper's SASL, x509 and super users")
 
     async def _await_feature(self, name: str, clients: str) -> None:
-        warn_at = self.node.clock() + _STARTUP_GRACE_S
-        while name not in self.node.machine.features:
+        warn_at = self.member.clock() + _STARTUP_GRACE_S
+        while name not in self.member.machine.features:
             try:
-                await self.node.maintenance.features.demand(name)
+                await self.member.maintenance.features.demand(name)
             except EtcdError as error:
                 detach(error)
-                if self.node.clock() >= warn_at:
-                    warn_at = self.node.clock() + _WARNING_INTERVAL_S
+                if self.member.clock() >= warn_at:
+                    warn_at = self.member.clock() + _WARNING_INTERVAL_S
                     _LOG.warning("cannot serve %s yet: %s", clients, error.message)
                 await asyncio.sleep(_RETRY_S)
 
@@ -162,7 +162,7 @@ class Tree:
             except Exception as error:
                 return error
 
-        kv = self.node.kv
+        kv = self.member.kv
         if copies:
             result = await read_metered(kv, guarded, copies=copies, linearizable=linearizable)
         else:
@@ -176,19 +176,21 @@ class Tree:
     ) -> Outcome:
         """Applies operations atomically, by default at the current time. Raises EtcdError if the
         cluster cannot replicate them."""
-        node = self.node
+        member = self.member
         if any(entry.scheme in GATED_SCHEMES for entry in acl_of(operations)):
             await self.enable_security()
         cost = write_cost(operations)
-        if cost and node.maintenance.over_quota(cost):
+        if cost and member.maintenance.over_quota(cost):
             raise NO_SPACE
-        payload = write_payload(self.prefix, time_ms or node.wall_ms(), session, SUPER, operations)
-        return read_outcome((await node.write_async(CommandKind.ZNODES, payload, MEMBER)).body)
+        payload = write_payload(
+            self.prefix, time_ms or member.wall_ms(), session, SUPER, operations
+        )
+        return read_outcome((await member.write_async(CommandKind.ZNODES, payload, MEMBER)).body)
 
     async def close_session(self, session_id: int) -> None:
         """Ends a session if it is alive, and deletes its ephemeral nodes in one revision."""
         payload = close_session_payload(self.prefix, session_id)
-        await self.node.write_async(CommandKind.ZNODES, payload, MEMBER)
+        await self.member.write_async(CommandKind.ZNODES, payload, MEMBER)
 
     # ---- changes ---------------------------------------------------------------------------
 
@@ -211,7 +213,7 @@ class Tree:
             # Twice, because a large range deletion can remove each key again without listing it.
             self._replay_credit += 2 * len(changes or ())
             return
-        now = self.node.clock()
+        now = self.member.clock()
         has_replayed = now < self._replay_after
         limit = _WATCHED_CHANGES_AFTER_REPLAY_MAX if has_replayed else _WATCHED_CHANGES_MAX
         if changes is not None and self._publish(changes, limit):
@@ -241,13 +243,13 @@ class Tree:
                 subscriber(events)
             except Exception:
                 # Raises if the store has failed, so that no response is sent without the events.
-                self.node.machine.settle()
+                self.member.machine.settle()
                 _LOG.exception("cannot deliver changes of the ZooKeeper tree")
 
     async def _catch_up(self) -> None:
-        while self.behind and not self.node.stopped:
+        while self.behind and not self.member.stopped:
             try:
-                await self.node.kv.read_async(self._replay, linearizable=False)
+                await self.member.kv.read_async(self._replay, linearizable=False)
             except EtcdError as error:
                 detach(error)
                 await asyncio.sleep(_RETRY_S)
@@ -272,6 +274,6 @@ class Tree:
             self.revision = view.revision
             if not complete:
                 self._notify(None)
-        self.behind = self.revision < self.node.revision
-        now = self.node.clock()
+        self.behind = self.revision < self.member.revision
+        now = self.member.clock()
         self._replay_after = now + (now - self._behind_since)

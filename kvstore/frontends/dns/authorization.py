@@ -18,7 +18,7 @@ from kvstore.model.names import (
 )
 from kvstore.registry.authorization import may_read
 from kvstore.registry.catalog import Catalog, CatalogEntry, Service
-from kvstore.store.node.users import AuthMethod, AuthState, Principal, UserPermissions
+from kvstore.store.member.users import AuthMethod, AuthState, Principal, UserPermissions
 
 _LOG = logging.getLogger(__name__)
 

@@ -43,7 +43,7 @@ from kvstore.frontends.dns.wire import (
 )
 from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog
-from kvstore.store.node.users import AuthState
+from kvstore.store.member.users import AuthState
 
 _UNSUPPORTED_TYPES = frozenset((RdataType.AXFR, RdataType.IXFR, RdataType.MAILA, RdataType.MAILB))
 _FIXED = frozenset(

@@ -37,7 +37,7 @@ from kvstore.frontends.http.messages import exempt_from_slow_log, make_response,
 from kvstore.frontends.http.replays import Render
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.security.settings import certificate_user
-from kvstore.store.node.callbacks import Done, converted
+from kvstore.store.member.callbacks import Done, converted
 
 _ACQUIRING_PATHS = ("lock/lock", "election/campaign")
 _COMMON_NAME_ERROR = "CommonName of client sending a request against gateway will be ignored and not used as expected\n"  # noqa: E501

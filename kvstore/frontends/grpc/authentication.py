@@ -2,7 +2,7 @@
 
 A token may be newer than this member's state: a login token whose log index is not applied yet, a
 JWT with a later auth revision, or an unknown long-lived token. The member then catches up with the
-cluster once and looks the token up again (see `kvstore.store.node.users`).
+cluster once and looks the token up again (see `kvstore.store.member.users`).
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from kvstore.security.tokens import (
     index_of,
     new_letters,
 )
-from kvstore.store.node.node import Node
-from kvstore.store.node.users import (
+from kvstore.store.member.member import Member
+from kvstore.store.member.users import (
     ANONYMOUS_ALIAS,
     ANONYMOUS_SECRET,
     AuthMethod,
@@ -93,11 +93,11 @@ def carries_token(metadata: Mapping[str, str | bytes]) -> bool:
 class Authenticator:
     """Authenticates the callers of one member."""
 
-    def __init__(self, node: Node, config: LoginConfig) -> None:
-        self._node = node
-        self.users = node.users
-        self._staleness = node.maintenance.staleness
-        self.auth: AuthState = node.users.state
+    def __init__(self, member: Member, config: LoginConfig) -> None:
+        self._member = member
+        self.users = member.users
+        self._staleness = member.maintenance.staleness
+        self.auth: AuthState = member.users.state
         """The authentication state as of the last applied entry."""
         self.subscribers: list[Callable[[], None]] = []
         """Callbacks that run when `auth` is replaced, before any later change is delivered to
@@ -105,7 +105,7 @@ class Authenticator:
         self.audit_log: AuditSink | None = None
         """The log of what callers do, if it is enabled."""
         self.signed = signed_tokens(config)
-        self._tokens: Tokens[Principal] = Tokens(config.token_ttl_s or 300.0, node.clock)
+        self._tokens: Tokens[Principal] = Tokens(config.token_ttl_s or 300.0, member.clock)
         self._stale_index = self.users.last_index
         """Logins up to this index predate this member's start, so their tokens are invalid."""
         self._last: tuple[Mapping[str, str | bytes], TokenRecord[Principal]] | None = None
@@ -127,7 +127,7 @@ class Authenticator:
         if self.auth.revision == 1:
             return
         try:
-            await self._node.linearize()
+            await self._member.linearize()
         except EtcdError as error:
             detach(error)
         else:
@@ -194,7 +194,7 @@ class Authenticator:
         if self.auth.enabled and (stale := self._staleness.error) is not None:
             raise stale
         token = self.auth.acl.get(alias_of(secret) if secret else ANONYMOUS_ALIAS)
-        if token is not None and self.auth.acl.is_usable(token, self._node.wall_ms()):
+        if token is not None and self.auth.acl.is_usable(token, self._member.wall_ms()):
             return Principal(AuthMethod.ACL, token.key, token.created)
         if secret in (None, ANONYMOUS_SECRET):
             return certified

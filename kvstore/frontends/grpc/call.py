@@ -33,10 +33,10 @@ from kvstore.base.memory import MEMORY, Reservation, Share
 from kvstore.base.metrics import FastHistogram
 from kvstore.base.slow_requests import SlowRequestLog
 from kvstore.errors import Code, EtcdError, detach
-from kvstore.store.node.callbacks import Done
-from kvstore.store.node.limits import LARGE_RESPONSE_BYTES
-from kvstore.store.node.results import Response
-from kvstore.store.node.users import Principal
+from kvstore.store.member.callbacks import Done
+from kvstore.store.member.limits import LARGE_RESPONSE_BYTES
+from kvstore.store.member.results import Response
+from kvstore.store.member.users import Principal
 
 __all__ = (
     "NO_MEMORY",
@@ -394,7 +394,7 @@ def _reply_joined(call: Call, header: bytes, body: bytes) -> None:
 
 
 def reply_callback(call: Call, header: Callable[[int], bytes]) -> Done[Response]:
-    """Returns a callback that completes `call` with the node's result. `header` encodes the
+    """Returns a callback that completes `call` with the member's result. `header` encodes the
     response header for a revision."""
 
     def done(result: Response | None, error: EtcdError | None) -> None:

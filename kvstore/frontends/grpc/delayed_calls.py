@@ -20,7 +20,7 @@ from kvstore.errors import (
 )
 from kvstore.frontends.grpc.authorization import AccessRule
 from kvstore.frontends.grpc.call import Call, StreamHandler, UnaryHandler, UnaryResult
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 
 
 class AwaitableCall(Call):
@@ -87,7 +87,7 @@ async def await_handler(handler: UnaryHandler, call: Call) -> bytes:
     return await _ProxyCall(call).result(handler)
 
 
-def after_alarm(node: Node, handler: UnaryHandler) -> UnaryHandler:
+def after_alarm(member: Member, handler: UnaryHandler) -> UnaryHandler:
     """Wraps `handler` so that the NOSPACE alarm is active before a client receives a NO_SPACE
     error."""
 
@@ -97,20 +97,20 @@ def after_alarm(node: Node, handler: UnaryHandler) -> UnaryHandler:
         except EtcdError as error:
             if error != NO_SPACE:
                 raise
-        return raise_no_space(node)
+        return raise_no_space(member)
 
     return handle
 
 
-async def raise_no_space(node: Node) -> bytes:
+async def raise_no_space(member: Member) -> bytes:
     """Waits until the alarm is active, then raises NO_SPACE."""
-    await node.maintenance.wait_for_alarm()
+    await member.maintenance.wait_for_alarm()
     raise NO_SPACE
 
 
 async def authorized_stream(
     authorize: Callable[[AccessRule, Call], Awaitable[None]],
-    node: Node,
+    member: Member,
     rule: AccessRule,
     handler: StreamHandler,
     call: Call,
@@ -124,7 +124,7 @@ async def authorized_stream(
 
     try:
         await authorize(rule, call)
-        messages, first = await node.users.retry_denied(partial(start, call.payload))
+        messages, first = await member.users.retry_denied(partial(start, call.payload))
         try:
             if first is not None:
                 yield first

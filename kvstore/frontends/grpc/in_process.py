@@ -34,7 +34,7 @@ from kvstore.frontends.grpc.http2.single_request import DEADLINE_EXCEEDED
 from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.grpc.slow_calls import record_slow_call
 from kvstore.frontends.grpc.streaming import send_all
-from kvstore.store.node.callbacks import Done
+from kvstore.store.member.callbacks import Done
 
 _LEADER_CHANGES_MAX: Final = 3
 """The number of leader changes that a call survives."""

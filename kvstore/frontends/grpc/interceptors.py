@@ -41,8 +41,8 @@ from kvstore.frontends.grpc.call import (
 from kvstore.frontends.grpc.delayed_calls import authorized_stream, await_handler, client_error
 from kvstore.frontends.grpc.leadership import LeaderMonitor, until_lost
 from kvstore.security.settings import LoginConfig
-from kvstore.store.node.node import Node
-from kvstore.store.node.users import Principal
+from kvstore.store.member.member import Member
+from kvstore.store.member.users import Principal
 
 _NO_CALL: Final[tuple[str, Mapping[str, str | bytes], tuple[str, str]]] = ("", {}, ("", ""))
 _ALWAYS_AUTHORIZED: Final = (AccessRule.ADMIN, AccessRule.ETCD_ADMIN, AccessRule.AUTHENTICATED)
@@ -52,21 +52,21 @@ LOCAL_ADMIN is for diagnostics, which must not wait for a stalled member to catc
 """
 
 
-def is_restricted_learner(node: Node) -> bool:
+def is_restricted_learner(member: Member) -> bool:
     """Returns whether the member is a learner restricted to the requests that etcd's learners
     serve."""
-    return node.cluster.is_learner and not node.config.learner_serves
+    return member.cluster.is_learner and not member.config.learner_serves
 
 
 class Interceptors:
     """Wraps handlers with the interceptors and counts calls by client version."""
 
-    def __init__(self, node: Node, config: LoginConfig | None = None) -> None:
+    def __init__(self, member: Member, config: LoginConfig | None = None) -> None:
         """`config` configures authentication. Raises BadKeyError if the token signing key is
         unusable."""
-        self._node = node
-        self.monitor = LeaderMonitor(node)
-        self.authenticator = Authenticator(node, config or LoginConfig())
+        self._member = member
+        self.monitor = LeaderMonitor(member)
+        self.authenticator = Authenticator(member, config or LoginConfig())
         self.clients: dict[tuple[str, str], int] = {}
         """Call counts, keyed by (unary or stream, client-api-version)."""
         self._last: tuple[str, Mapping[str, str | bytes], tuple[str, str]] = _NO_CALL
@@ -98,14 +98,14 @@ class Interceptors:
             self._last = (kind, metadata, label)
             return False
         self._last = _NO_CALL
-        node = self._node
-        if not node.leader_id and not (kind == "stream" and node.cluster.recently_lost_leader):
+        member = self._member
+        if not member.leader_id and not (kind == "stream" and member.cluster.recently_lost_leader):
             raise NO_LEADER
         return True
 
     def reject_if_learner(self) -> None:
         """Performs check 1."""
-        if is_restricted_learner(self._node):
+        if is_restricted_learner(self._member):
             raise NOT_SUPPORTED_FOR_LEARNER
 
     def unary(
@@ -113,12 +113,12 @@ class Interceptors:
     ) -> None:
         """Registers a unary method with the interceptors. If `learner` is true, learners also serve
         it."""
-        node = self._node
+        member = self._member
         rule = RULES[path]
         always = rule in _ALWAYS_AUTHORIZED
 
         def intercepted(call: Call) -> UnaryResult:
-            if not learner and is_restricted_learner(node):
+            if not learner and is_restricted_learner(member):
                 raise NOT_SUPPORTED_FOR_LEARNER
             self.admit("unary", call.metadata)
             if self._needs_identity() or always:
@@ -171,8 +171,8 @@ class Interceptors:
             return
         call.principal = await self.authenticator.wait(call)
         if rule is AccessRule.ADMIN:
-            await self._node.linearize()
-            self._node.users.permit_admin(call.principal)
+            await self._member.linearize()
+            self._member.users.permit_admin(call.principal)
         elif rule in (AccessRule.LOCAL_ADMIN, AccessRule.ETCD_ADMIN):
             await self.require_admin(call.principal)
         elif rule is AccessRule.ETCD_AUTHENTICATED or (
@@ -180,16 +180,16 @@ class Interceptors:
         ):
             self.require_user(call.principal)
         if rule in (AccessRule.ADMIN, AccessRule.LOCAL_ADMIN, AccessRule.AUTHENTICATED):
-            await self._node.users.retry_denied(partial(self.require_valid_user, call.principal))
+            await self._member.users.retry_denied(partial(self.require_valid_user, call.principal))
 
     async def require_valid_user(self, principal: Principal | None) -> None:
         """Like `require_user`, but also raises for an outdated JWT or an unknown user."""
-        if (permissions := self._node.users.permissions(principal)) is not None:
+        if (permissions := self._member.users.permissions(principal)) is not None:
             permissions.require_authenticated()
 
     def require_user(self, principal: Principal | None) -> None:
         """Raises if the caller is unauthenticated or its login is no longer valid."""
-        if (permissions := self._node.users.permissions(principal, for_keys=False)) is not None:
+        if (permissions := self._member.users.permissions(principal, for_keys=False)) is not None:
             permissions.require_authenticated()
 
     async def require_admin(self, principal: Principal | None) -> None:
@@ -201,29 +201,29 @@ class Interceptors:
         others have the rule ADMIN, or are authorized again before they are proposed or applied.
         """
         auth = self.authenticator.auth
-        if auth.enabled or (auth.revision > 1 and self._node.leader_id):
+        if auth.enabled or (auth.revision > 1 and self._member.leader_id):
             try:
-                await self._node.linearize()
+                await self._member.linearize()
             except EtcdError:
                 if self.authenticator.auth.enabled:
                     raise
-        elif self._node.leader_id and not self._node.is_leader:
+        elif self._member.leader_id and not self._member.is_leader:
             # It knows no user, but it may be new or lag far behind.
-            await self._node.users.try_catch_up()
-        self._node.users.permit_admin(principal)
+            await self._member.users.try_catch_up()
+        self._member.users.permit_admin(principal)
 
     def stream(
         self, table: MethodTable, path: str, handler: StreamHandler, *, learner: bool = False
     ) -> None:
         """Registers a server-streaming method with the interceptors."""
-        node, rule = self._node, RULES[path]
+        member, rule = self._member, RULES[path]
 
         def intercepted(call: Call) -> AsyncIterator[bytes]:
             if not learner:
                 self.reject_if_learner()
             requires_leader = self.admit("stream", call.metadata)
             messages = (
-                authorized_stream(self.authorize, node, rule, handler, call)
+                authorized_stream(self.authorize, member, rule, handler, call)
                 if self._needs_identity() or rule in _ALWAYS_AUTHORIZED
                 else handler(call)
             )
@@ -239,13 +239,13 @@ class Interceptors:
         """Registers a bidirectional method with the interceptors. The handler must authenticate the
         caller itself. With `needs_leader`, streams are closed as if they had `hasleader: true`."""
 
-        node, monitor = self._node, self.monitor
+        member, monitor = self._member, self.monitor
 
         def intercepted(writer: StreamWriter) -> Session:
             self.reject_if_learner()
             requires_leader = self.admit("stream", writer.metadata) or needs_leader
             if (
-                error := node.maintenance.disk.fenced_error or node.maintenance.staleness.error
+                error := member.maintenance.disk.fenced_error or member.maintenance.staleness.error
             ) is not None:
                 raise error
             session = handler(writer)

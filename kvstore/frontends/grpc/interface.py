@@ -36,7 +36,7 @@ from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.frontends.grpc.services.registry_permissions import identity_range
 from kvstore.frontends.grpc.services.secrets import decrypt_value, key_id
 from kvstore.frontends.grpc.validation import check_quota, put_cost
-from kvstore.store.node.results import RaftPosition
+from kvstore.store.member.results import RaftPosition
 
 __all__ = (
     "AccessRule",

@@ -13,11 +13,11 @@ from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.validation import check_quota, put_cost
 from kvstore.pb import kv_pb2, rpc_pb2
-from kvstore.store.node.callbacks import Done, awaited
-from kvstore.store.node.node import CommandKind, Node
-from kvstore.store.node.reads.queue import Caller
-from kvstore.store.node.results import Response
-from kvstore.store.node.users import MEMBER
+from kvstore.store.member.callbacks import Done, awaited
+from kvstore.store.member.member import CommandKind, Member
+from kvstore.store.member.reads.read_jobs import Caller
+from kvstore.store.member.results import Response
+from kvstore.store.member.users import MEMBER
 
 SESSION_TTL_S = 60
 """TTL of the lease created for a lock or campaign that specifies none. That lease is never
@@ -67,8 +67,8 @@ class AsyncKV:
     Every operation runs with the permissions of the calling client.
     """
 
-    def __init__(self, node: Node, call: Caller) -> None:
-        self._node = node
+    def __init__(self, member: Member, call: Caller) -> None:
+        self._member = member
         self._call = call
 
     async def _request[M: Message](
@@ -78,7 +78,7 @@ class AsyncKV:
         abandoned: Callable[[M], None] | None = None,
     ) -> M:
         def parse(result: Response) -> M:
-            response.ParseFromString(self._node.header(result.revision) + result.body)
+            response.ParseFromString(self._member.header(result.revision) + result.body)
             return response
 
         late = None if abandoned is None else lambda result: abandoned(parse(result))
@@ -111,7 +111,7 @@ class AsyncKV:
         """Like `txn`, after checking the puts against the storage quota. The request must not
         contain nested transactions."""
         puts = (each.request_put for each in request.success if each.HasField("request_put"))
-        check_quota(self._node, sum(map(put_cost, puts)))
+        check_quota(self._member, sum(map(put_cost, puts)))
         return await self.txn(request, abandoned)
 
     async def _write[M: Message](
@@ -123,7 +123,7 @@ class AsyncKV:
     ) -> M:
         payload = serialize(request)
         return await self._request(
-            lambda done: self._node.write(kind, payload, done, self._call.principal),
+            lambda done: self._member.write(kind, payload, done, self._call.principal),
             response,
             abandoned,
         )
@@ -131,7 +131,7 @@ class AsyncKV:
     async def range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
         """Performs a linearizable range read."""
         return await self._request(
-            lambda done: self._node.kv.range(request, done, self._call), rpc_pb2.RangeResponse()
+            lambda done: self._member.kv.range(request, done, self._call), rpc_pb2.RangeResponse()
         )
 
     async def get(self, key: bytes) -> kv_pb2.KeyValue | None:
@@ -157,20 +157,20 @@ class AsyncKV:
         Does not wait for the result, so it also works in a canceled task. It runs as the member,
         because the calling user may no longer exist.
         """
-        node, payload = self._node, serialize(request)
+        member, payload = self._member, serialize(request)
 
         def done(result: Response | None, _error: EtcdError | None) -> None:
             if result is None:
-                _UNDOS.spawn(_retry_undo(node, payload))
+                _UNDOS.spawn(_retry_undo(member, payload))
 
-        node.write(CommandKind.TXN, payload, done, MEMBER)
+        member.write(CommandKind.TXN, payload, done, MEMBER)
 
     async def session(self, lease_id: int) -> int:
         """Returns `lease_id`, or the ID of a new 60-second lease if it is 0."""
-        await self._node.restored.wait_for_sessions()
+        await self._member.restored.wait_for_sessions()
         if lease_id:
             return lease_id
-        request = rpc_pb2.LeaseGrantRequest(ID=self._node.leases.new_id(), TTL=SESSION_TTL_S)
+        request = rpc_pb2.LeaseGrantRequest(ID=self._member.leases.new_id(), TTL=SESSION_TTL_S)
         response = rpc_pb2.LeaseGrantResponse()
         await self._write(CommandKind.LEASE_GRANT, request, response)
         return int(response.ID)
@@ -183,10 +183,10 @@ class AsyncKV:
         Raises COMPACTED if the watch's revision has been compacted. No events are delivered unless
         the client currently has read permission.
         """
-        users = self._node.users
+        users = self._member.users
         checked_state = None
         woken = asyncio.Event()
-        stream = self._node.kv.watches.open(woken.set)
+        stream = self._member.kv.watches.open(woken.set)
         try:
             request = rpc_pb2.WatchRequest()
             request.create_request.key = key
@@ -217,10 +217,10 @@ def _events_of(messages: Iterable[bytes]) -> Iterator[tuple[rpc_pb2.ResponseHead
             yield response.header, event
 
 
-async def _retry_undo(node: Node, payload: bytes) -> None:
-    while not node.stopped:
+async def _retry_undo(member: Member, payload: bytes) -> None:
+    while not member.stopped:
         try:
-            await node.write_async(CommandKind.TXN, payload, MEMBER)
+            await member.write_async(CommandKind.TXN, payload, MEMBER)
             return
         except EtcdError as error:
             detach(error)

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
 from kvstore.errors import NO_LEADER, EtcdError
 from kvstore.frontends.grpc import limits
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 
 
 class LeaderMonitor:
@@ -18,9 +18,9 @@ class LeaderMonitor:
     same applies to a member whose authentication data is stale, which makes its clients fail over.
     """
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._period_s = node.config.election_ms / 1000
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._period_s = member.config.election_ms / 1000
         self._misses = 0
         self._streams: dict[int, tuple[Callable[[EtcdError], None], bool]] = {}
         self._last_ticket = 0
@@ -46,10 +46,10 @@ class LeaderMonitor:
 
     def _check(self) -> None:
         self._timer = None
-        has_leader = self._node.leader_id and not self._node.cluster.is_isolated
+        has_leader = self._member.leader_id and not self._member.cluster.is_isolated
         self._misses = 0 if has_leader else self._misses + 1
         unavailable = (
-            self._node.maintenance.disk.fenced_error or self._node.maintenance.staleness.error
+            self._member.maintenance.disk.fenced_error or self._member.maintenance.staleness.error
         )
         if unavailable or self._misses >= limits.LEADER_CHECKS:
             self._misses = 0

@@ -9,7 +9,7 @@ from kvstore.base.tasks import poll_until
 from kvstore.errors import Code, EtcdError
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+    from kvstore.store.member.member import Member
 
 
 APPLIED_METHOD: Final = "gateway_heard"
@@ -23,12 +23,12 @@ _POLL_INTERVAL_S: Final = 0.005
 class MemberBarrier:
     """Sends barrier requests to the other members and serves theirs."""
 
-    def __init__(self, node: Node, *, serving: bool = True) -> None:
+    def __init__(self, member: Member, *, serving: bool = True) -> None:
         """One barrier per member must be `serving`."""
-        self._node = node
+        self._member = member
         if serving:
-            node.cluster.register_rpc(APPLIED_METHOD, self._handle_applied)
-            node.cluster.register_rpc(_CATCH_UP_METHOD, lambda _request: node.users.catch_up())
+            member.cluster.register_rpc(APPLIED_METHOD, self._handle_applied)
+            member.cluster.register_rpc(_CATCH_UP_METHOD, lambda _request: member.users.catch_up())
 
     async def wait_applied(self, revision: int) -> list[int]:
         """Waits until every member has applied `revision`. Returns the IDs of members that did not
@@ -42,10 +42,10 @@ class MemberBarrier:
     async def broadcast(self, method: str, request: int) -> list[int]:
         """Calls a peer RPC on the other members. Returns the IDs of those that did not return
         True in time."""
-        members = self._node.cluster.remote_members
+        members = self._member.cluster.remote_members
         responses = await asyncio.gather(
             *(
-                self._node.peer_rpc.try_call(each, method, request, RESPONSE_TIMEOUT_S)
+                self._member.peer_rpc.try_call(each, method, request, RESPONSE_TIMEOUT_S)
                 for each in members
             )
         )
@@ -55,5 +55,5 @@ class MemberBarrier:
         if type(revision) is not int:
             raise EtcdError(Code.INVALID_ARGUMENT, "malformed request from another member")
         return await poll_until(
-            lambda: self._node.revision >= revision, _POLL_INTERVAL_S, RESPONSE_TIMEOUT_S
+            lambda: self._member.revision >= revision, _POLL_INTERVAL_S, RESPONSE_TIMEOUT_S
         )

@@ -13,7 +13,7 @@ from kvstore.errors import EtcdError
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.authentication import Authenticator, carries_token
 from kvstore.frontends.grpc.call import StreamWriter
-from kvstore.store.node.users import Principal
+from kvstore.store.member.users import Principal
 
 
 class ResponseSlot:

@@ -23,7 +23,7 @@ from kvstore.frontends.grpc.limits import SMALL_REQUEST_BYTES
 from kvstore.frontends.grpc.validation import parse, parse_streamed
 from kvstore.model.names import ValidationError
 from kvstore.pb import pool
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 
 RpcHandler = Callable[[Any, Call], Coroutine[Any, Any, Message | bytes]]
 """Takes the request and the call, and returns the response."""
@@ -60,8 +60,8 @@ class GrpcService:
     small_requests: ClassVar[tuple[str, ...]] = ()
     """The unary request types that are rejected unparsed above `SMALL_REQUEST_BYTES`."""
 
-    def __init__(self, node: Node, interceptors: Interceptors) -> None:
-        self._node = node
+    def __init__(self, member: Member, interceptors: Interceptors) -> None:
+        self._member = member
         self._interceptors = interceptors
 
     def register(self, table: MethodTable) -> None:
@@ -98,7 +98,7 @@ class GrpcService:
         request = parse(kind, call.payload)
         call.payload = b""  # it may be large or contain a password
         try:
-            response = await self._node.users.retry_denied(partial(handler, request, call))
+            response = await self._member.users.retry_denied(partial(handler, request, call))
         except ValidationError as error:
             raise EtcdError(Code.INVALID_ARGUMENT, f"{self.error_prefix}: {error}") from None
         return response if isinstance(response, bytes) else serialize(response, self._header())

@@ -27,7 +27,7 @@ from kvstore.errors import (
 )
 from kvstore.frontends.grpc.limits import TXN_CHECK_BATCH_SIZE, TXN_LEVELS_MAX
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.node import DIRECT_VALUES, Estimate, Node, simple_puts
+from kvstore.store.member.member import DIRECT_VALUES, Estimate, Member, simple_puts
 
 type Steps[T] = Generator[None, None, T]
 """An incremental check. It yields where the event loop may run, and finally returns or raises
@@ -76,12 +76,12 @@ def parse_streamed[M: Message](kind: type[M], payload: bytes) -> M:
     return parse(kind, payload, "failed to unmarshal the received message")
 
 
-def check_quota(node: Node, cost_bytes: int) -> None:
+def check_quota(member: Member, cost_bytes: int) -> None:
     """Rejects a request that would exceed the storage quota. Requests that add no data always pass.
 
-    As in etcd, this runs before the request is validated. The node raises the NOSPACE alarm.
+    As in etcd, this runs before the request is validated. The member raises the NOSPACE alarm.
     """
-    if cost_bytes and node.maintenance.over_quota(cost_bytes):
+    if cost_bytes and member.maintenance.over_quota(cost_bytes):
         raise NO_SPACE
 
 
@@ -148,7 +148,7 @@ class _YieldCounter:
 
 
 def check_simple_txn(
-    node: Node, request: rpc_pb2.TxnRequest, payload: bytes, max_ops: int
+    member: Member, request: rpc_pb2.TxnRequest, payload: bytes, max_ops: int
 ) -> Estimate | None:
     """Fast path: validates a transaction, encoded as `payload`, and checks the quota.
 
@@ -191,7 +191,7 @@ def check_simple_txn(
             values += compare.target == _BY_VALUE
     if values > DIRECT_VALUES:
         return None
-    check_quota(node, cost_bytes)
+    check_quota(member, cost_bytes)
     for which, body in ops:
         _check_op(which, body)
     return Estimate(cost_bytes, values)

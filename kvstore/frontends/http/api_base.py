@@ -15,7 +15,7 @@ from kvstore.base.audit_notes import note_error, note_retry
 from kvstore.errors import EtcdError, detach
 from kvstore.frontends.http.bodies import UNSUPPORTED_ENCODING
 from kvstore.frontends.http.fast_path import exchange_of
-from kvstore.store.node.users import Users
+from kvstore.store.member.users import Users
 
 NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 _PLAIN_HEADERS: Final = {"X-Content-Type-Options": "nosniff"}

@@ -18,12 +18,12 @@ from kvstore.base.metrics import Metrics
 from kvstore.base.network.origins import OriginPolicy
 from kvstore.base.versions import build_id
 from kvstore.frontends.http.api_base import plain_text
-from kvstore.frontends.http.collectors import NodeCollector, OsCollector
+from kvstore.frontends.http.collectors import MemberCollector, OsCollector
 from kvstore.frontends.http.cross_origin import origin_check
 from kvstore.frontends.http.exposition import Exposition
 from kvstore.frontends.http.health import LIVE_CHECKS, READY_CHECKS, HealthChecks
 from kvstore.frontends.http.messages import add_header_lines, new_application
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 
 _LOG = logging.getLogger(__name__)
 
@@ -38,7 +38,7 @@ _UI_API_PREFIX = "/api/"
 
 
 def make_app(
-    node: Node,
+    member: Member,
     metrics: Metrics,
     checks: HealthChecks,
     *,
@@ -56,7 +56,7 @@ def make_app(
     app = new_application(middlewares=[origin_check(policy, requires_login), _fallback])
     if policy.origins:
         app.on_response_prepare.append(_cross_origin(policy.origins))
-    endpoints = _Endpoints(node, metrics, checks)
+    endpoints = _Endpoints(member, metrics, checks)
     routes: list[tuple[str, Handler]] = [
         ("/health", endpoints.health),
         ("/metrics", endpoints.metrics),
@@ -79,8 +79,8 @@ def make_app(
 
 
 class _Endpoints:
-    def __init__(self, node: Node, metrics: Metrics, checks: HealthChecks) -> None:
-        self._node = node
+    def __init__(self, member: Member, metrics: Metrics, checks: HealthChecks) -> None:
+        self._member = member
         self._metrics = metrics
         self._checks = checks
         self._reported: dict[str, str] = {}
@@ -118,12 +118,12 @@ class _Endpoints:
         return handle
 
     async def version(self, _request: web.Request) -> web.Response:
-        status = self._node.status.endpoint()
+        status = self._member.status.endpoint()
         return web.Response(
             text=_json(
                 {
                     "etcdserver": status.version,
-                    "etcdcluster": self._node.machine.cluster_version or "not_decided",
+                    "etcdcluster": self._member.machine.cluster_version or "not_decided",
                     "storage": status.storage_version or "unknown",
                     "kvstore": build_id(),
                 }
@@ -136,12 +136,12 @@ class _Endpoints:
         debug_vars = {
             "cmdline": _redacted_command_line(),
             "file_descriptor_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-            "raft.status": self._node.status.raft(),
+            "raft.status": self._member.status.raft(),
         }
         return web.json_response(debug_vars)
 
     async def metrics(self, request: web.Request) -> web.Response:
-        if self._node.status.keys.read() is None:
+        if self._member.status.keys.read() is None:
             # The first scrape starts the key count. For a small store it finishes within this
             # delay.
             await asyncio.sleep(_KEY_COUNT_WAIT_S)
@@ -203,12 +203,12 @@ def _cross_origin(
 
 
 def make_starting_app(
-    policy: OriginPolicy, waits_for: Callable[[], str], node: Node | None = None
+    policy: OriginPolicy, waits_for: Callable[[], str], member: Member | None = None
 ) -> web.Application:
     """Creates the startup application. `waits_for()` describes what startup is waiting for, or
     returns "" if unknown.
 
-    Given a started `node`, the application also serves its metrics.
+    Given a started `member`, the application also serves its metrics.
     """
 
     def reason() -> str:
@@ -229,9 +229,9 @@ def make_starting_app(
     app.router.add_get("/livez", live)
     app.router.add_get("/livez/{check}", live)
     app.router.add_get("/health", health)
-    if node is not None:
+    if member is not None:
         exposition = Exposition()
-        collectors = (node.status.metrics.registry, NodeCollector(node), OsCollector())
+        collectors = (member.status.metrics.registry, MemberCollector(member), OsCollector())
 
         async def metrics(request: web.Request) -> web.Response:
             families = (family for collector in collectors for family in collector.collect())

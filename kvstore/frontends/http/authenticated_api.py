@@ -21,7 +21,7 @@ from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import origin_check
 from kvstore.frontends.http.fast_path import exchange_of
 from kvstore.frontends.http.messages import new_application
-from kvstore.store.node.users import UserPermissions
+from kvstore.store.member.users import UserPermissions
 
 API: Final = web.AppKey("api", HttpApi)
 """The API of an application from `application_of`."""
@@ -65,7 +65,7 @@ class AuthenticatedApi(HttpApi):
     """An HTTP API of a member. Subclasses implement `_route` and `_error_response`."""
 
     def __init__(self, context: ServerContext) -> None:
-        self.users = context.node.users
+        self.users = context.member.users
         self._authenticator = context.authenticator
         self._logins = LoginCache(context.authenticator, context.calls)
         self._origin_policy = context.origin_policy

@@ -33,7 +33,7 @@ from kvstore.frontends.http.messages import channel_of
 from kvstore.pb import rpc_pb2
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.security.settings import certificate_user
-from kvstore.store.node.users import Principal, UserPermissions
+from kvstore.store.member.users import Principal, UserPermissions
 
 TOKEN_ERRORS: Final = (INVALID_AUTH_TOKEN, AUTH_OLD_REVISION)
 """The errors after which a client needs a new token."""

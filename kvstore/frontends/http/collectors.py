@@ -22,31 +22,31 @@ from kvstore.errors import DISK_STALLED
 from kvstore.frontends.http.fast_path import served_by_port
 from kvstore.frontends.http.flow_control import RESPONSE_BUDGET
 from kvstore.pb.names import alarm_name
-from kvstore.store.node.node import Node
-from kvstore.store.node.results import NodeStatus
+from kvstore.store.member.member import Member
+from kvstore.store.member.results import MemberStatus
 
-GaugeReader = Callable[[Node, NodeStatus], float]
+GaugeReader = Callable[[Member, MemberStatus], float]
 
 _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
     (
         "etcd_server_has_leader",
         "Whether or not a leader exists. 1 is existence, 0 is not.",
-        lambda node, _: bool(node.leader_id),
+        lambda member, _: bool(member.leader_id),
     ),
     (
         "etcd_server_is_leader",
         "Whether or not this member is a leader. 1 if is, 0 otherwise.",
-        lambda node, _: node.is_leader,
+        lambda member, _: member.is_leader,
     ),
     (
         "etcd_server_is_learner",
         "Whether or not this member is a learner. 1 if is, 0 otherwise.",
-        lambda node, _: node.cluster.is_learner,
+        lambda member, _: member.cluster.is_learner,
     ),
     (
         "etcd_debugging_auth_revision",
         "The current revision of auth store.",
-        lambda node, _: node.machine.auth.revision,
+        lambda member, _: member.machine.auth.revision,
     ),
     (
         "etcd_server_proposals_committed_total",
@@ -61,7 +61,7 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
     (
         "etcd_server_proposals_pending",
         "The current number of pending proposals to commit.",
-        lambda node, _: node.status.pending_proposals,
+        lambda member, _: member.status.pending_proposals,
     ),
     (
         "etcd_server_quota_backend_bytes",
@@ -81,48 +81,48 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
     (
         "kvstore_quota_charged_bytes",
         "Estimated part of the quota that this member cannot free by discarding history.",
-        lambda node, _: node.maintenance.quota.charged_bytes,
+        lambda member, _: member.maintenance.quota.charged_bytes,
     ),
     (
         "etcd_debugging_mvcc_current_revision",
         "The current revision of store.",
-        lambda node, _: node.revision,
+        lambda member, _: member.revision,
     ),
     (
         "etcd_debugging_mvcc_compact_revision",
         "The revision of the last compaction in store.",
-        lambda node, _: max(node.machine.compact_revision, 0),
+        lambda member, _: max(member.machine.compact_revision, 0),
     ),
     (
         "etcd_debugging_mvcc_watch_stream_total",
         "Total number of watch streams.",
-        lambda node, _: node.kv.watches.streams,
+        lambda member, _: member.kv.watches.streams,
     ),
     (
         "etcd_debugging_mvcc_watcher_total",
         "Total number of watchers.",
-        lambda node, _: node.kv.watches.watchers,
+        lambda member, _: member.kv.watches.watchers,
     ),
     (
         "etcd_debugging_mvcc_slow_watcher_total",
         "Total number of unsynced slow watchers.",
-        lambda node, _: node.kv.watches.slow_watchers,
+        lambda member, _: member.kv.watches.slow_watchers,
     ),
     (
         "kvstore_watch_responses_pending",
         "Number of watch responses waiting to be read by clients.",
-        lambda node, _: node.kv.watches.pending,
+        lambda member, _: member.kv.watches.pending,
     ),
     ("kvstore_raft_term", "The current Raft term.", lambda _, status: status.raft_term),
     (
         "kvstore_disk_free_bytes",
         "Free disk space in bytes on the data or WAL volume, whichever has less.",
-        lambda node, _: node.maintenance.disk.free_bytes,
+        lambda member, _: member.maintenance.disk.free_bytes,
     ),
     (
         "kvstore_disk_missing_bytes",
         "Disk space in bytes that the member lacks for its quota, counting its own files as free.",
-        lambda node, _: node.maintenance.disk.missing_bytes,
+        lambda member, _: member.maintenance.disk.missing_bytes,
     ),
     (
         "kvstore_member_fenced",
@@ -130,33 +130,33 @@ _GAUGES: tuple[tuple[str, str, GaugeReader], ...] = (
             "1 if this member has stopped participating in the cluster because its disk is full "
             "or stalled."
         ),
-        lambda node, _: node.maintenance.disk.fenced,
+        lambda member, _: member.maintenance.disk.fenced,
     ),
     (
         "kvstore_disk_stalled",
         "1 if disk operations on this member are stalled.",
-        lambda node, _: node.maintenance.disk.problem is DISK_STALLED,
+        lambda member, _: member.maintenance.disk.problem is DISK_STALLED,
     ),
     (
         "kvstore_member_repairing",
         "1 if this member is recovering a lost part of its log from its peers.",
-        lambda node, _: node.status.repairing,
+        lambda member, _: member.status.repairing,
     ),
-    ("kvstore_leases", "Current number of leases.", lambda node, _: len(node.machine.leases)),
+    ("kvstore_leases", "Current number of leases.", lambda member, _: len(member.machine.leases)),
 )
 
 
-class NodeCollector(Collector):
+class MemberCollector(Collector):
     """Exports the member's state, using etcd's metric names where they exist."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, member: Member) -> None:
+        self._member = member
 
     def collect(self) -> Iterator[Metric]:
-        node = self._node
-        status, machine = node.status.endpoint(), node.machine
+        member = self._member
+        status, machine = member.status.endpoint(), member.machine
         for name, text, read in _GAUGES:
-            yield GaugeMetricFamily(name, text, value=read(node, status))
+            yield GaugeMetricFamily(name, text, value=read(member, status))
         for name, text, count in (
             ("etcd_mvcc_put", "Total number of puts seen by this member.", machine.puts),
             ("etcd_mvcc_delete", "Total number of deletes seen by this member.", machine.deletes),
@@ -164,9 +164,9 @@ class NodeCollector(Collector):
             yield CounterMetricFamily(name, text, value=count)
         text = "Total number of repairs of this member's files, including those before a restart."
         yield by_label(
-            CounterMetricFamily, "kvstore_repairs", text, "kind", node.status.repairs.totals
+            CounterMetricFamily, "kvstore_repairs", text, "kind", member.status.repairs.totals
         )
-        if (keys := node.status.keys.read()) is not None:
+        if (keys := member.status.keys.read()) is not None:
             yield GaugeMetricFamily(
                 "etcd_debugging_mvcc_keys_total", "Total number of keys.", value=keys
             )
@@ -175,13 +175,13 @@ class NodeCollector(Collector):
             "Latency distribution of applying committed entries, measured per batch.",
             labels=["version", "op", "success"],
         )
-        durations = node.status.apply_durations
+        durations = member.status.apply_durations
         applied.add_metric(["v3", "Batch", "true"], durations.buckets(), durations.sum_s)
         yield applied
-        version = node.machine.cluster_version
-        member = f"{node.member_id:x}"
+        version = member.machine.cluster_version
+        member_id = f"{member.member_id:x}"
         for name, text, labels, rows in (
-            ("etcd_server_id", "Server or member ID in hexadecimal.", ["server_id"], [[member]]),
+            ("etcd_server_id", "Server or member ID in hexadecimal.", ["server_id"], [[member_id]]),
             (
                 "etcd_server_version",
                 "The etcd API version that this member implements. 1 for the version in the label.",
@@ -198,19 +198,19 @@ class NodeCollector(Collector):
                 "etcd_network_known_peers",
                 "The current number of known peers.",
                 ["Local", "Remote"],
-                [[member, f"{remote:x}"] for remote in node.cluster.remote_members],
+                [[member_id, f"{remote:x}"] for remote in member.cluster.remote_members],
             ),
             (
                 "etcd_network_active_peers",
                 "The current number of active peer connections.",
                 ["Local", "Remote"],
-                [[member, f"{remote:x}"] for remote in node.cluster.connected_members],
+                [[member_id, f"{remote:x}"] for remote in member.cluster.connected_members],
             ),
             (
                 "etcd_debugging_server_alarms",
                 "Alarms for every member in cluster. 1 for the active ones.",
                 ["server_id", "alarm_type"],
-                [[f"{owner:x}", alarm_name(alarm)] for owner, alarm in node.status.alarms()],
+                [[f"{owner:x}", alarm_name(alarm)] for owner, alarm in member.status.alarms()],
             ),
         ):
             family = GaugeMetricFamily(name, text, labels=labels)
@@ -258,8 +258,8 @@ class OsCollector(Collector):
 class AccountCollector(Collector):
     """Exports the shares of the member's account: memory, and the work and growth of writes."""
 
-    def __init__(self, node: Node) -> None:
-        self._shares = [*MEMORY.shares, node.admission.work, node.admission.growth]
+    def __init__(self, member: Member) -> None:
+        self._shares = [*MEMORY.shares, member.admission.work, member.admission.growth]
 
     def collect(self) -> Iterator[Metric]:
         for family, name, text, value in (

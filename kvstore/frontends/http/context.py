@@ -9,14 +9,14 @@ from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.grpc.services.method_table import Parts
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.registry.service import RegistryService
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 
 
 @dataclass(frozen=True, slots=True)
 class ServerContext:
     """Everything that an HTTP front end needs from its member."""
 
-    node: Node
+    member: Member
     registry: RegistryService
     calls: InProcessCalls
     """In-process access to the gRPC methods."""

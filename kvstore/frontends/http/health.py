@@ -12,8 +12,8 @@ from kvstore.base.network.listeners import can_accept
 from kvstore.errors import DISK_STALLED, EtcdError
 from kvstore.frontends.grpc.interceptors import is_restricted_learner
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.callbacks import awaited
-from kvstore.store.node.node import Node
+from kvstore.store.member.callbacks import awaited
+from kvstore.store.member.member import Member
 
 LIVE_CHECKS = ("serializable_read",)
 """Liveness checks. A member that passes them does not need a restart."""
@@ -55,8 +55,8 @@ class CheckResult:
 class HealthChecks:
     """Runs a member's health checks and records their results. `timeout_s` limits each read."""
 
-    def __init__(self, node: Node, metrics: Metrics, timeout_s: float) -> None:
-        self._node = node
+    def __init__(self, member: Member, metrics: Metrics, timeout_s: float) -> None:
+        self._member = member
         self._metrics = metrics
         self._timeout_s = timeout_s
         self._checks: Mapping[str, Callable[[], Awaitable[str]]] = {
@@ -80,14 +80,14 @@ class HealthChecks:
         return health
 
     async def _health(self, exclude: Collection[str], serializable: bool) -> HealthResult:
-        for _, alarm in self._node.status.alarms():
+        for _, alarm in self._member.status.alarms():
             name = _ALARM_NAMES.get(alarm, "UNKNOWN")
             if name not in exclude:
                 return HealthResult(False, f"ALARM {name}")
-        problem = self._node.maintenance.disk.problem
+        problem = self._member.maintenance.disk.problem
         if problem is not None and ("NOSPACE" not in exclude or problem is DISK_STALLED):
             return HealthResult(False, problem.message)
-        if not serializable and not self._node.leader_id:
+        if not serializable and not self._member.leader_id:
             return HealthResult(False, "RAFT NO LEADER")
         failure = await self._read(serializable=serializable)
         if failure:
@@ -115,11 +115,13 @@ class HealthChecks:
         return results
 
     async def _data_corruption(self) -> str:
-        corrupt = any(alarm == rpc_pb2.AlarmType.CORRUPT for _, alarm in self._node.status.alarms())
+        corrupt = any(
+            alarm == rpc_pb2.AlarmType.CORRUPT for _, alarm in self._member.status.alarms()
+        )
         return "alarm activated: CORRUPT" if corrupt else ""
 
     async def _non_learner(self) -> str:
-        return "not supported for learner" if is_restricted_learner(self._node) else ""
+        return "not supported for learner" if is_restricted_learner(self._member) else ""
 
     async def _read(self, *, serializable: bool) -> str:
         """Reads a key, which need not exist. Returns the error message, or "" on success."""
@@ -129,7 +131,7 @@ class HealthChecks:
 
         try:
             async with asyncio.timeout(self._timeout_s):
-                await awaited(partial(self._node.kv.range, request))
+                await awaited(partial(self._member.kv.range, request))
             return ""
         except EtcdError as error:
             return error.message

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.frontends.http.time_slicing import TimeSlice
-from kvstore.store.node.callbacks import Done
+from kvstore.store.member.callbacks import Done
 
 REPLAYS_BYTES_MAX: Final = 64 * 1024 * 1024
 """Total size of one server's recorded responses. Bodies are shared with the front end's cache."""

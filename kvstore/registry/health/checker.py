@@ -57,11 +57,11 @@ from kvstore.registry.health.reserve import submit_health
 from kvstore.registry.health.secrets import decrypt_check, encrypt_checks, has_secrets
 from kvstore.registry.lifecycle import after_result
 from kvstore.registry.service import RegistryService
-from kvstore.store.node.leases.calls import Renewal
+from kvstore.store.member.leases.calls import Renewal
 from kvstore.store.statemachine import ANY_REVISION, MEMBER, BatchAction, BatchItem
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+    from kvstore.store.member.member import Member
 
 
 _LOG = logging.getLogger(__name__)
@@ -197,14 +197,14 @@ class HealthChecker:
 
     def __init__(
         self,
-        node: Node,
+        member: Member,
         catalog: Catalog,
         service: RegistryService,
         networks: Sequence[Network],
         methods: Sequence[str],
     ) -> None:
         """`networks` and `methods` are the allowed target networks and HTTP methods."""
-        self._node = node
+        self._member = member
         self._catalog = catalog
         self._service = service
         self._prober = Prober(TargetPolicy(networks, methods))
@@ -235,7 +235,7 @@ class HealthChecker:
     def _keys(self) -> list[bytes]:
         """The keys that announce that this member runs checks. Only 1.1.0 reads the last two."""
         prefixes = CHECKERS_PREFIX, TLS_CHECKERS_PREFIX, EXTENDED_CHECKERS_PREFIX
-        return [checker_key(self._node.member_id, prefix) for prefix in prefixes]
+        return [checker_key(self._member.member_id, prefix) for prefix in prefixes]
 
     def start(self) -> None:
         """Starts participating in health checking."""
@@ -256,7 +256,7 @@ class HealthChecker:
         if self._lease:
             with contextlib.suppress(EtcdError, TimeoutError):
                 async with asyncio.timeout(limits.CHECKER_LEAVE_S):
-                    await self._node.kv.write_batch_async(
+                    await self._member.kv.write_batch_async(
                         [BatchItem(key, ANY_REVISION, BatchAction.DELETE) for key in self._keys]
                     )
 
@@ -266,7 +266,7 @@ class HealthChecker:
         await self._catalog.wait_ready()
         while True:
             try:
-                if not self._lease and not self._node.cluster.is_learner:
+                if not self._lease and not self._member.cluster.is_learner:
                     await self._join()
                 await self._rebalance()
                 self._beat()
@@ -277,12 +277,12 @@ class HealthChecker:
             await asyncio.sleep(limits.CHECKING_TICK_S)
 
     async def _join(self) -> None:
-        lease = self._node.leases.new_id()
-        name = self._node.config.name.encode()
+        lease = self._member.leases.new_id()
+        name = self._member.config.name.encode()
         own, *features = self._keys
         begin, join = BatchAction.PUT_NEW_LEASE, BatchAction.PUT_LEASE
         await submit_health(
-            self._node,
+            self._member,
             [
                 BatchItem(own, ANY_REVISION, begin, name, lease, limits.CHECKER_TTL_S),
                 *(BatchItem(key, ANY_REVISION, join, name, lease) for key in features),
@@ -346,7 +346,7 @@ class HealthChecker:
             self._mark_dirty(name)
 
     def _is_responsible(self, instance: Instance) -> bool:
-        return responsible(instance.name, self._catalog.checkers) == self._node.member_id
+        return responsible(instance.name, self._catalog.checkers) == self._member.member_id
 
     def _start_checks(self, assignment: _Assignment) -> None:
         self._assignments[assignment.name] = assignment
@@ -355,7 +355,7 @@ class HealthChecker:
         for index, stored in enumerate(assignment.checks):
             check = stored
             with contextlib.suppress(ValidationError):  # its probes fail and give the reason
-                check = decrypt_check(stored, assignment.name, self._node.users.state.check_key)
+                check = decrypt_check(stored, assignment.name, self._member.users.state.check_key)
             # Stagger instances taken over from another member, but check a new one soon.
             spread_s = limits.FIRST_CHECK_S if assignment.is_new else check.interval_s
             self._scheduler.add(
@@ -379,7 +379,7 @@ class HealthChecker:
     async def _encrypt_stored(self) -> None:
         """Encrypts the secrets that were stored before there was a key, or through another API."""
         PRINCIPAL.set(MEMBER)
-        users = self._node.users
+        users = self._member.users
         await users.keep_protected()
         while True:
             for name in list(self._unencrypted):
@@ -399,7 +399,7 @@ class HealthChecker:
 
     def _beat(self) -> None:
         """Renews the leases that are due: this member's checker keys and its assigned instances."""
-        now = self._node.clock()
+        now = self._member.clock()
         due = [assignment for assignment in self._assignments.values() if now >= assignment.beat_at]
         for assignment in due:
             jitter = 1 + limits.CHECKING_JITTER * (2 * random.random() - 1)
@@ -413,7 +413,7 @@ class HealthChecker:
             chunk = due[start : start + size]
             leases = own + [assignment.lease for assignment in chunk]
             done = partial(self._renewed, bool(own), chunk)
-            self._node.leases.renew(Renewal(leases, permitted=True, wait=False), done)
+            self._member.leases.renew(Renewal(leases, permitted=True, wait=False), done)
             own = []
 
     def _renewed(
@@ -424,7 +424,7 @@ class HealthChecker:
         _error: EtcdError | None,
     ) -> None:
         if ttls is None:
-            again_at = self._node.clock() + limits.CHECKING_RETRY_S
+            again_at = self._member.clock() + limits.CHECKING_RETRY_S
             self._beat_at = min(self._beat_at, again_at) if with_own else self._beat_at
             for assignment in assignments:
                 assignment.beat_at = min(assignment.beat_at, again_at)
@@ -475,8 +475,8 @@ class HealthChecker:
         for check, status, probe_result in assignment.unstored_results(entry.instance):
             result = {
                 "name": check.title,
-                "output": _output(check, probe_result, self._node.config.name),
-                "checked_at": rfc3339(self._node.wall_ms()),
+                "output": _output(check, probe_result, self._member.config.name),
+                "checked_at": rfc3339(self._member.wall_ms()),
             }
             text = f"{check.title}: {probe_result.summary}"
             update = partial(assignment.apply, status, result, text)

@@ -62,8 +62,8 @@ from kvstore.registry.health.self_preservation import (
     too_many,
 )
 from kvstore.registry.lifecycle import HeartbeatState, after_heartbeat_state, expired
-from kvstore.store.node.callbacks import awaited
-from kvstore.store.node.maintenance.cleanup import median_clock_ms
+from kvstore.store.member.callbacks import awaited
+from kvstore.store.member.maintenance.cleanup import median_clock_ms
 from kvstore.store.statemachine import (
     ABSENT,
     ANY_REVISION,
@@ -76,7 +76,7 @@ from kvstore.store.statemachine.features import CLOCK_CORRECTION
 from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+    from kvstore.store.member.member import Member
 
 
 _LOG = logging.getLogger(__name__)
@@ -130,10 +130,10 @@ class ExpiryManager:
     `leadership_changed`, `renewed` and `holds_lease` are member hooks.
     """
 
-    def __init__(self, node: Node, catalog: Catalog) -> None:
-        self._node = node
+    def __init__(self, member: Member, catalog: Catalog) -> None:
+        self._member = member
         self._catalog = catalog
-        self._liveness = Liveness(limits.HEARTBEAT_MARGIN_S, node.leases.longest_stall_s)
+        self._liveness = Liveness(limits.HEARTBEAT_MARGIN_S, member.leases.longest_stall_s)
         self._names: dict[int, InstanceName] = {}
         self._services: dict[ServiceName, _TrackedService] = {}
         self._active: dict[ServiceName, None] = {}
@@ -189,7 +189,7 @@ class ExpiryManager:
 
     def renewed(self, leases: Sequence[int], now: float) -> None:
         """Handles lease renewals, ignoring leases that do not belong to instances."""
-        if extending := self._node.renewals.extending:
+        if extending := self._member.renewals.extending:
             leases = [each for each in leases if not (each in extending and self._defer(each, now))]
         for lease in self._liveness.renewed(leases, now):
             self._todo[lease] = None
@@ -248,7 +248,7 @@ class ExpiryManager:
         await self._catalog.wait_ready()
         # Apply earlier leaders' decisions first. If they were applied later, an instance that
         # missed its heartbeat would appear to have sent one since.
-        await self._node.linearize()
+        await self._member.linearize()
         for catalog_service in self._catalog.services.values():
             self._pending.update((entry.name, []) for entry in catalog_service.entries.values())
         await self._process_pending()
@@ -278,7 +278,7 @@ class ExpiryManager:
             covered_by_default.discard(lease)
         self._liveness.track(
             TrackedLease(lease, instance.ttl_s, instance.grace_s, silent, idle_s),
-            self._node.clock(),
+            self._member.clock(),
         )
         if silent or self._liveness.is_silent(lease):
             # Other instances need no write.
@@ -289,10 +289,10 @@ class ExpiryManager:
 
         A heartbeat is acknowledged only after the checkpoint has been cleared.
         """
-        stored = self._node.machine.leases.get(lease) if self._preparing else None
+        stored = self._member.machine.leases.get(lease) if self._preparing else None
         if stored is None or not stored.remaining_s:
             return 0.0
-        remaining_s = self._node.leases.remaining_s(lease)
+        remaining_s = self._member.leases.remaining_s(lease)
         return 0.0 if remaining_s is None else max(0.0, stored.ttl_s - remaining_s)
 
     def _handle_reregistration(self, states: Sequence[CatalogEntry]) -> None:
@@ -306,7 +306,7 @@ class ExpiryManager:
             return
         silent = [_is_silent(entry) for entry in states if entry.lease == lease]
         if not silent[-1] and any(silent):
-            self.renewed((lease,), self._node.clock())
+            self.renewed((lease,), self._member.clock())
 
     def _untrack(self, lease: int, name: InstanceName) -> None:
         """Stops tracking an instance that was removed or moved to another lease."""
@@ -343,7 +343,7 @@ class ExpiryManager:
         tracked = self._services[service]
         uncovered = [each for each in tracked.self_preservation.missed if not tracked.covers(each)]
         self._todo.update(dict.fromkeys(uncovered))
-        self._liveness.release(uncovered, self._node.clock(), removed=False)
+        self._liveness.release(uncovered, self._member.clock(), removed=False)
         self._discard(service, uncovered)
 
     def _drop_if_idle(self, service: ServiceName) -> None:
@@ -378,9 +378,9 @@ class ExpiryManager:
         ]
         # The deadline is on the previous leader's clock. The local clock may be ahead of it,
         # whereas log time tends to lag.
-        now_ms = min(self._node.wall_ms(), self._node.machine.clock_ms)
+        now_ms = min(self._member.wall_ms(), self._member.machine.clock_ms)
         left_s = min(max(0.0, (until_ms - now_ms) / 1000), limits.SELF_PRESERVATION_HOLD_MAX_S)
-        tracked.self_preservation.resume(held, self._node.clock() + left_s)
+        tracked.self_preservation.resume(held, self._member.clock() + left_s)
         self._hold(service, held)
         self._active[service] = None
         self._written[service] = b""
@@ -443,7 +443,7 @@ class ExpiryManager:
 
     def _tick(self) -> None:
         """Processes due deadlines and advances self-preservation."""
-        now = self._node.clock()
+        now = self._member.clock()
         due = self._liveness.due(now, limits.DEADLINES_PER_ITERATION)
         missed: dict[ServiceName, list[int]] = {}
         for lease in due.silent:
@@ -484,7 +484,7 @@ class ExpiryManager:
         tracked = self._services[name.of]
         return (
             tracked.expects_hold
-            and self._node.clock() < tracked.lookahead_until
+            and self._member.clock() < tracked.lookahead_until
             and tracked.covers(lease)
             and self._liveness.is_silent(lease)
         )
@@ -543,7 +543,7 @@ class ExpiryManager:
             confirmed = kind is DecisionKind.CONFIRMED
             if confirmed:
                 self._confirmed.update(leases)
-            self._liveness.release(leases, self._node.clock(), removed=confirmed)
+            self._liveness.release(leases, self._member.clock(), removed=confirmed)
         else:
             if kind is DecisionKind.ENGAGED:
                 _LOG.warning(
@@ -560,7 +560,7 @@ class ExpiryManager:
         self._liveness.hold(leases)
         for lease in leases:
             self._overdue.pop(lease, None)
-        self._services[service].held.add(leases, self._node.clock())
+        self._services[service].held.add(leases, self._member.clock())
         self._request_review(service)
 
     def _request_review(self, service: ServiceName) -> None:
@@ -571,7 +571,7 @@ class ExpiryManager:
 
     def _review_held(self) -> None:
         """Queues the writes that mark held instances as stale or DOWN."""
-        now = self._node.clock()
+        now = self._member.clock()
         for service in list(self._unreviewed):
             tracked = self._services.get(service)
             if tracked is None or not tracked.held.needs_review:
@@ -597,7 +597,7 @@ class ExpiryManager:
         tracked = self._services[service]
         self_preservation = tracked.self_preservation
         settings = self_preservation.settings
-        since = self._node.clock() - settings.window_s - settings.hold_s - limits.HOLD_AGAIN_S
+        since = self._member.clock() - settings.window_s - settings.hold_s - limits.HOLD_AGAIN_S
         unwritten = tuple(
             entry.lease
             for entry in self._catalog.entries(service)
@@ -629,7 +629,7 @@ class ExpiryManager:
             delay_s = limits.EXPIRY_TICK_S
             try:
                 if not self._preparing:  # `_resume` needs the previous leader's time.
-                    await _update_log_time(self._node, self._node.term)
+                    await _update_log_time(self._member, self._member.term)
             except Exception as error:  # No failure may stop the expiry of instances.
                 _LOG.warning("cannot update the time of the service history: %s; retrying", error)
                 delay_s = limits.CLOCK_STEP_S
@@ -657,7 +657,7 @@ class ExpiryManager:
         await self._process_pending()
         # Collect all due instances first, because self-preservation depends on their number.
         self._tick()
-        while self._liveness.has_due(self._node.clock()):
+        while self._liveness.has_due(self._member.clock()):
             await asyncio.sleep(0)
             self._tick()
         self._review_held()
@@ -665,7 +665,7 @@ class ExpiryManager:
 
     async def _wait_for_work(self) -> None:
         """Waits for the next deadline, a new or recovered instance, or the next tick."""
-        now = self._node.clock()
+        now = self._member.clock()
         wake_at = self._liveness.next_due(
             now + limits.EXPIRY_TICK_S, limits.DEADLINES_PER_ITERATION
         )
@@ -705,7 +705,7 @@ class ExpiryManager:
         in_flight = self._in_flight = set(leases)
         self._deferred.clear()
         try:
-            response = await submit_health(self._node, items, if_term=self._node.term)
+            response = await submit_health(self._member, items, if_term=self._member.term)
         except EtcdError:
             in_flight.clear()
             for lease, item in zip(leases, items, strict=True):
@@ -730,9 +730,9 @@ class ExpiryManager:
             self._dirty_records[service_of_key(item.key, SELF_PRESERVATION_PREFIX)] = None
         elif item.action == BatchAction.PUT_KEEP and lease in self._names:
             self._todo[lease] = None
-            if lease in self._deferred and not self._defer(lease, self._node.clock()):
+            if lease in self._deferred and not self._defer(lease, self._member.clock()):
                 # It is not DOWN, so no write will revive it.
-                self.renewed((lease,), self._node.clock())
+                self.renewed((lease,), self._member.clock())
 
     def _deletions(self) -> Iterator[tuple[int, BatchItem | None]]:
         """Yields the pending deletions, dequeuing each as it is consumed."""
@@ -746,7 +746,7 @@ class ExpiryManager:
                         BatchItem(self_preservation_key(service), ANY_REVISION, BatchAction.DELETE),
                     )
         # An instance confirmed as gone becomes DOWN first, unless an alarm could reject that write.
-        down_first = self._confirmed if not self._node.machine.alarms else ()
+        down_first = self._confirmed if not self._member.machine.alarms else ()
         for lease in _dequeue(self._overdue):
             if (lease in self._todo and lease in down_first) or self._must_wait(lease):
                 self._overdue[lease] = None
@@ -755,7 +755,7 @@ class ExpiryManager:
 
     def _puts(self) -> Iterator[tuple[int, BatchItem | None]]:
         """Yields the pending puts, with None for state that is already up to date."""
-        now_ms = self._node.wall_ms()
+        now_ms = self._member.wall_ms()
         for service in list(self._dirty_records):
             if self._is_engaged(service):
                 del self._dirty_records[service]
@@ -813,7 +813,7 @@ class ExpiryManager:
             or self._heartbeat_state(lease) is HeartbeatState.HELD
         ):
             return None
-        self._node.leases.mark_expiring((lease,))
+        self._member.leases.mark_expiring((lease,))
         reason = expired(entry.instance, confirmed=lease in self._confirmed).line
         return BatchItem(
             instance_key(entry.name), entry.revision, BatchAction.DELETE, reason=reason
@@ -842,13 +842,13 @@ class ExpiryManager:
         before = record.fields if record is not None else {}
         if service in self._written and (record is None or before.get("state") == CONFIRMED):
             return None  # An operator ended it; the next tick handles that.
-        left_ms = int((self_preservation.until - self._node.clock()) * 1000)
+        left_ms = int((self_preservation.until - self._member.clock()) * 1000)
         record_fields = {
             "since": before.get("since") or rfc3339(now_ms),
             "until": before.get("until") or rfc3339(now_ms + left_ms),
             "silent": self_preservation.held_count,
             "of": tracked.covered,
-            "held_by": self._node.config.name,
+            "held_by": self._member.config.name,
             "state": _HOLDING,
         }
         value = json.dumps(record_fields, sort_keys=True, separators=(",", ":")).encode()
@@ -885,20 +885,20 @@ def _is_silent(entry: CatalogEntry) -> bool:
 # then on, log time jumps only to the median of the members' clocks.
 
 
-async def _update_log_time(node: Node, term: int) -> None:
-    features, step_ms = node.maintenance.features, limits.CLOCK_STEP_S * 1000
-    is_enabled = CLOCK_CORRECTION in node.machine.features
-    behind_ms = node.wall_ms() - node.machine.clock_ms
+async def _update_log_time(member: Member, term: int) -> None:
+    features, step_ms = member.maintenance.features, limits.CLOCK_STEP_S * 1000
+    is_enabled = CLOCK_CORRECTION in member.machine.features
+    behind_ms = member.wall_ms() - member.machine.clock_ms
     is_jump = is_enabled and behind_ms > JOURNAL_STEP_MAX_MS
-    is_step = behind_ms >= step_ms and (features.has_instances() or node.machine.journal_records)
+    is_step = behind_ms >= step_ms and (features.has_instances() or member.machine.journal_records)
     if is_step or is_jump or behind_ms < -JOURNAL_STEP_MAX_MS:
         # Log time may have followed this member's own clock, so every step asks the others.
-        median_ms = await median_clock_ms(node, node.machine.clock_ms)
-        behind_ms, payload = median_ms - node.machine.clock_ms, median_ms.to_bytes(8)
+        median_ms = await median_clock_ms(member, member.machine.clock_ms)
+        behind_ms, payload = median_ms - member.machine.clock_ms, median_ms.to_bytes(8)
         if behind_ms < -JOURNAL_STEP_MAX_MS or (is_enabled and behind_ms >= step_ms):
             await features.demand(CLOCK_CORRECTION)
-            await awaited(partial(node.write, CommandKind.SET_CLOCK, payload, term=term))
+            await awaited(partial(member.write, CommandKind.SET_CLOCK, payload, term=term))
         elif is_step and not is_jump:
-            await node.kv.write_batch_async([], if_term=term)
+            await member.kv.write_batch_async([], if_term=term)
         else:  # Only this member's clock is wrong.
             await asyncio.sleep(limits.EXPIRY_RETRY_S)

@@ -19,13 +19,13 @@ from kvstore.model.names import InstanceName, ValidationError, instance_key
 from kvstore.registry.catalog import Catalog
 from kvstore.registry.errors import not_written
 from kvstore.registry.limits import HEARTBEAT_CHUNK
-from kvstore.store.node.callbacks import Done, awaited
-from kvstore.store.node.leases.calls import Renewal
-from kvstore.store.node.users import MEMBER, Principal
+from kvstore.store.member.callbacks import Done, awaited
+from kvstore.store.member.leases.calls import Renewal
+from kvstore.store.member.users import MEMBER, Principal
 from kvstore.store.statemachine import BatchAction, BatchItem
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+    from kvstore.store.member.member import Member
 
 
 HeartbeatCallback = Done[list[int]]
@@ -35,8 +35,8 @@ HeartbeatCallback = Done[list[int]]
 class Heartbeats:
     """Processes heartbeats for the front ends."""
 
-    def __init__(self, node: Node, catalog: Catalog) -> None:
-        self._node = node
+    def __init__(self, member: Member, catalog: Catalog) -> None:
+        self._member = member
         self._catalog = catalog
         self._catching_up = TaskSet()
 
@@ -100,7 +100,7 @@ class Heartbeats:
     ) -> AbstractContextManager[None]:
         """Keeps these instances alive while their heartbeat waits for this member to catch up."""
         leases = [*leases, *map(self._lease_of, names)]
-        return self._node.renewals.keeping_alive(leases, principal, revives)
+        return self._member.renewals.keeping_alive(leases, principal, revives)
 
     async def renew(self, name: InstanceName, permitted: bool, revives: bool) -> bool:
         """Renews an instance's lease, and returns False if it has none.
@@ -108,7 +108,7 @@ class Heartbeats:
         Unless `revives`, an instance that has missed its heartbeat stays DOWN until it is written.
         """
         if not revives:
-            renewals = self._node.renewals
+            renewals = self._member.renewals
             try:
                 if await renewals.extend(self._lease_of(name), permitted):
                     self._claim((name,))
@@ -134,7 +134,7 @@ class Heartbeats:
                     value = encode_stored(entry.valid_instance._replace(extra=extra))
                     put, reason = BatchAction.PUT_KEEP, "updated: heartbeats moved to this cluster"
                     item = BatchItem(instance_key(name), entry.revision, put, value, reason=reason)
-                    self._node.kv.write_batch([item], lambda _response, _error: None)
+                    self._member.kv.write_batch([item], lambda _response, _error: None)
 
     def _lease_of(self, name: InstanceName) -> int:
         """Returns the lease that the registry granted to an instance, or 0."""
@@ -171,11 +171,11 @@ class Heartbeats:
             done(self._ttls(leases, dict(zip(ours, renewed, strict=True))), None)
         elif len(ours) == 1:
             # Use the single keep-alive path, which a follower batches per event loop iteration.
-            self._node.leases.keep_alive(
+            self._member.leases.keep_alive(
                 chunk[0], partial(_as_list, on_renewed), permitted=permitted
             )
         else:
-            self._node.leases.renew(Renewal(chunk, permitted), on_renewed)
+            self._member.leases.renew(Renewal(chunk, permitted), on_renewed)
 
     def _ttls(self, leases: list[int], renewed: dict[int, int]) -> list[int]:
         """Returns the heartbeat TTLs, which are shorter than the lease TTLs."""

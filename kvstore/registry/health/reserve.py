@@ -30,7 +30,7 @@ from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog import Catalog, CatalogEntry
 from kvstore.registry.errors import not_written
 from kvstore.registry.ownership import token_of, with_token
-from kvstore.store.node.results import BatchResult, decode_batch_result
+from kvstore.store.member.results import BatchResult, decode_batch_result
 from kvstore.store.statemachine import (
     ANY_REVISION,
     MEMBER,
@@ -45,7 +45,7 @@ from kvstore.store.statemachine.features import HEALTH_RESERVE
 from kvstore.store.statemachine.quota import batch_cost
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+    from kvstore.store.member.member import Member
 
 
 GROWTH_BYTES_MAX: Final = 2 * CHECK_OUTPUT_BYTES_MAX
@@ -55,7 +55,7 @@ _CLIENT_PERCENT: Final = 75
 
 
 async def submit_health(
-    node: Node,
+    member: Member,
     items: Sequence[BatchItem],
     *,
     if_term: int = 0,
@@ -67,14 +67,14 @@ async def submit_health(
     The items must be all puts or all deletes, because a rejected batch is retried as a whole.
     """
     try:
-        response = await node.kv.write_batch_async(items, if_term=if_term, principal=principal)
+        response = await member.kv.write_batch_async(items, if_term=if_term, principal=principal)
         if not lacked_space(response) or not qualifies():
             return response
     except EtcdError as error:
         if error != NO_SPACE or not qualifies():
             raise
         detach(error)
-    return await use_reserve(node, items, if_term=if_term, principal=principal)
+    return await use_reserve(member, items, if_term=if_term, principal=principal)
 
 
 def lacked_space(response: BatchResult) -> bool:
@@ -83,31 +83,31 @@ def lacked_space(response: BatchResult) -> bool:
 
 
 async def use_reserve(
-    node: Node,
+    member: Member,
     items: Sequence[BatchItem],
     *,
     if_term: int = 0,
     principal: Principal | None = MEMBER,
 ) -> BatchResult:
     """Writes health changes to a full store. Raises NO_SPACE if the reserve is unavailable."""
-    if node.maintenance.disk.low_on_space:
+    if member.maintenance.disk.low_on_space:
         raise DISK_SPACE_LOW
     percent = 100 if principal is MEMBER else _CLIENT_PERCENT
-    with node.maintenance.quota.reserving(batch_cost(items), percent):
+    with member.maintenance.quota.reserving(batch_cost(items), percent):
         try:
-            await node.maintenance.features.demand(HEALTH_RESERVE)
+            await member.maintenance.features.demand(HEALTH_RESERVE)
         except EtcdError as error:
             detach(error)
             raise NO_SPACE from None  # The changes have not been proposed.
-        settled = with_final_ttls(items, node.machine.config.min_lease_ttl_s)
-        payload = batch_payload(node.wall_ms(), if_term, settled, final_ttls=True)
+        settled = with_final_ttls(items, member.machine.config.min_lease_ttl_s)
+        payload = batch_payload(member.wall_ms(), if_term, settled, final_ttls=True)
         return decode_batch_result(
-            await node.write_async(CommandKind.RESERVE_BATCH, payload, principal)
+            await member.write_async(CommandKind.RESERVE_BATCH, payload, principal)
         )
 
 
 async def put_in_reserve(
-    node: Node,
+    member: Member,
     key: bytes,
     value: bytes,
     expected_mod: int = ANY_REVISION,
@@ -120,7 +120,7 @@ async def put_in_reserve(
     action = BatchAction.PUT_NEW_LEASE if lease else BatchAction.PUT_KEEP
     item = BatchItem(key, expected_mod, action, value, lease, ttl_s)
     try:
-        response = await use_reserve(node, (item,), principal=PRINCIPAL.get())
+        response = await use_reserve(member, (item,), principal=PRINCIPAL.get())
     except EtcdError as error:
         raise not_written(error) from None
     failure = response.outcomes[0].failure

@@ -27,7 +27,7 @@ from kvstore.registry.watch.feeds import Scope
 from kvstore.registry.watch.watching import WatchManager
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+    from kvstore.store.member.member import Member
 
 
 _METHOD: Final = "registry_acks"
@@ -111,8 +111,8 @@ class _Waiting:
 class AckTracker:
     """One member's acknowledgment tracker."""
 
-    def __init__(self, node: Node, catalog: Catalog, watching: WatchManager) -> None:
-        self._node = node
+    def __init__(self, member: Member, catalog: Catalog, watching: WatchManager) -> None:
+        self._member = member
         self._catalog = catalog
         self._watching = watching
         self._waiting: dict[_Waiting, None] = {}
@@ -123,11 +123,11 @@ class AckTracker:
         """Returns the proxies that receive a service's endpoints."""
         now = asyncio.get_running_loop().time()
         self._reconnected_at = (
-            now + RECONNECT_S if node.kv.start_revision > _FIRST_REVISION else now
+            now + RECONNECT_S if member.kv.start_revision > _FIRST_REVISION else now
         )
         """Until this time, subscribers from before the restart may not have reconnected."""
         watching.on_left = self.update
-        node.cluster.register_rpc(_METHOD, self._wait_locally)
+        member.cluster.register_rpc(_METHOD, self._wait_locally)
 
     def ack(self, id_: str, scope: Scope, revision: int) -> bool:
         """Records that a subscriber has applied everything up to `revision`. Returns False if the
@@ -166,10 +166,10 @@ class AckTracker:
         started = loop.time()
         name = names[0]
         request = [*name.of, instance_key(name), revision, int(wait_s * 1000)]
-        members = [self._node.member_id, *self._node.cluster.remote_members]
+        members = [self._member.member_id, *self._member.cluster.remote_members]
         responses = await asyncio.gather(
             *(
-                self._node.peer_rpc.try_call(member, _METHOD, request, wait_s + ACK_SLICE_S)
+                self._member.peer_rpc.try_call(member, _METHOD, request, wait_s + ACK_SLICE_S)
                 for member in members
             )
         )
@@ -181,7 +181,7 @@ class AckTracker:
         non_acking: Counter[str] = Counter()
         for result in by_member.values():
             non_acking.update(result.cannot_acknowledge)
-        member_names = {id_: each.name for id_, each in self._node.machine.members.items()}
+        member_names = {id_: each.name for id_, each in self._member.machine.members.items()}
         return AckResult(
             sum(result.acknowledged for result in by_member.values()),
             sorted(
@@ -241,7 +241,7 @@ class AckTracker:
         """Counts the clients that receive a change but cannot acknowledge it, by kind."""
         counts = {
             _WITHOUT_ID: without_id,
-            _ETCD_WATCH: self._node.kv.watches.watchers_of(key),
+            _ETCD_WATCH: self._member.kv.watches.watchers_of(key),
             **{kind: count(service) for kind, count in self.non_acking.items()},
         }
         return {kind: count for kind, count in counts.items() if count}

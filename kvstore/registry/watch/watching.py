@@ -24,14 +24,14 @@ from kvstore.registry.selection import Selection
 from kvstore.registry.watch.feeds import ALL_NAMESPACES, Batch, Feed, Scope, Subscriber
 
 if TYPE_CHECKING:
-    from kvstore.store.node.node import Node
+    from kvstore.store.member.member import Member
 
 
 class WatchManager:
     """All service watches on one member."""
 
-    def __init__(self, node: Node, catalog: Catalog, history: History) -> None:
-        self._node = node
+    def __init__(self, member: Member, catalog: Catalog, history: History) -> None:
+        self._member = member
         self._history = history
         self.catalog = catalog
         self._feeds: dict[Scope, dict[Selection, Feed]] = {}
@@ -53,7 +53,7 @@ class WatchManager:
             self._recent.extend(deltas)
             while len(self._recent) > limits.RECENT_DELTAS:
                 self._recent_after = self._recent.popleft().revision
-        self._node.kv.watches.has_notified |= bool(self._feeds)
+        self._member.kv.watches.has_notified |= bool(self._feeds)
         newer, self._newer = self._newer, asyncio.Event()
         newer.set()
 
@@ -91,7 +91,7 @@ class WatchManager:
         if after_revision:
             self._resume(subscriber, after_revision)
         if self._timer is None:
-            self._had_leader = bool(self._node.leader_id)
+            self._had_leader = bool(self._member.leader_id)
             self._timer = asyncio.get_running_loop().call_later(limits.WATCH_TICK_S, self._tick)
         return subscriber
 
@@ -146,7 +146,7 @@ class WatchManager:
         self._timer = None
         if not self._feeds:
             return
-        has_leader = bool(self._node.leader_id)
+        has_leader = bool(self._member.leader_id)
         leader_changed = has_leader is not self._had_leader
         self._had_leader = has_leader
         quiet_since = asyncio.get_running_loop().time() - limits.WATCH_PROGRESS_S

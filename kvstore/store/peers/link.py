@@ -21,7 +21,7 @@ from kvstore.base.backoff import Backoff
 from kvstore.base.metrics import Metrics
 from kvstore.base.tasks import cancel_and_wait, wait_event
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
-from kvstore.store.node.membership.checks import cluster_id_of
+from kvstore.store.member.membership.validator import cluster_id_of
 from kvstore.store.peers.address import NOT_BOOTSTRAPPED, PeerRejectedError
 from kvstore.store.peers.channel import Channel
 from kvstore.store.peers.dialer import Dialer

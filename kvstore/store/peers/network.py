@@ -8,11 +8,11 @@ A peer is accepted if its handshake names this cluster and this member, and it i
 member nor a removed one. This member may lag behind the entry that added a peer, and that peer may
 be the leader, the only source of that entry. An unknown peer is therefore accepted and dialed back
 at the address that it provides, and Raft decides which of its messages to accept. If the peer could
-belong to another history, it is verified first (`node.membership.peer_history`).
+belong to another history, it is verified first (`member.membership.peer_history`).
 
 Two restores of one backup produce the same cluster and member IDs, so both sides of a handshake
 also compare their restores (`statemachine.incarnation`). A peer that turns out to be too old is
-rejected (`node.membership.peer_version`).
+rejected (`member.membership.peer_version`).
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from typing import Any, Final
 
 from kvstore.base.tasks import TaskSet, cancel_and_wait
 from kvstore.security.settings import TlsWrapper
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.errors import how_to_replace
-from kvstore.store.node.threads import ThreadWorker
-from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, LocalMember, SnapshotContent
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.errors import how_to_replace
+from kvstore.store.member.transport import MEMBERS_QUERY, Cluster, LocalMember, SnapshotContent
+from kvstore.store.member.worker import ThreadWorker
 from kvstore.store.peers.address import (
     REMOVED,
     Address,
@@ -64,7 +64,7 @@ from kvstore.store.peers.wire import (
     frame,
     read_cluster,
 )
-from kvstore.store.statemachine import Member
+from kvstore.store.statemachine import MemberRecord
 from kvstore.store.statemachine.incarnation import RestoreIdentity
 from kvstore.store.storage.disk import OsDisk
 from raft.messages import InstallSnapshot, Message
@@ -96,7 +96,7 @@ class TcpNetwork:
         """Creates the transport of one member."""
         return Peers(local, self)
 
-    async def wait(self, config: NodeConfig, respond: Callable[[int], Cluster]) -> PeerServer:
+    async def wait(self, config: MemberConfig, respond: Callable[[int], Cluster]) -> PeerServer:
         """Listens before the member has bootstrapped. See `transport.PeerNetwork`."""
         server = PeerServer(None, respond)
         failure: OSError | None = None
@@ -227,7 +227,7 @@ class Peers:
             await sink.extractor.close()
             await sink.worker.close()
 
-    def update(self, members: Sequence[Member]) -> None:
+    def update(self, members: Sequence[MemberRecord]) -> None:
         """Sets the list of peers, and closes the links and connections of any others."""
         current = {member.id: member for member in members if member.peer_urls}
         current.pop(self.member_id, None)
@@ -483,7 +483,7 @@ def other_cluster_rejection(hello: Hello, own: Cluster, *, has_majority: bool) -
     return _with_advice(text, member, own.members)
 
 
-def _with_advice(text: str, member: Member, all_members: Sequence[Member]) -> str:
+def _with_advice(text: str, member: MemberRecord, all_members: Sequence[MemberRecord]) -> str:
     """Appends the command that replaces a member, with endpoints if they fit into a handshake."""
     for members in (all_members, ()):
         advice = how_to_replace(member.id, member.name, member.peer_urls, members)

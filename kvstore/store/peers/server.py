@@ -18,7 +18,7 @@ from kvstore.base.network.sockets import bind_name, bind_unix
 from kvstore.base.tasks import TaskSet, wait_event
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, detach
 from kvstore.security.settings import TlsWrapper
-from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, LocalMember
+from kvstore.store.member.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, LocalMember
 from kvstore.store.peers.address import NOT_BOOTSTRAPPED, Address
 from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.limits import (
@@ -48,7 +48,7 @@ from kvstore.store.peers.wire import (
     read_requester_id,
     welcome_frame,
 )
-from kvstore.store.statemachine import Member
+from kvstore.store.statemachine import MemberRecord
 from raft.messages import Message, from_wire
 
 if TYPE_CHECKING:
@@ -155,14 +155,14 @@ class PeerServer:
             "peers", make, listeners, guaranteed=INBOUND_CONNECTIONS_MAX, tls=tls
         )
 
-    async def wait_for_peer(self, cluster_id: int, member_id: int) -> Member | None:
+    async def wait_for_peer(self, cluster_id: int, member_id: int) -> MemberRecord | None:
         """Waits for a peer that dials this member of this cluster. See `transport.WaitingPort`."""
-        peers: list[Member] = []
+        peers: list[MemberRecord] = []
         dialed = asyncio.Event()
 
         def note(hello: Hello) -> None:
             if (hello.cluster_id, hello.target) == (cluster_id, member_id) and not peers:
-                peers.append(Member(hello.sender, peer_urls=hello.peer_urls))
+                peers.append(MemberRecord(hello.sender, peer_urls=hello.peer_urls))
                 dialed.set()
 
         self.on_early_hello = note

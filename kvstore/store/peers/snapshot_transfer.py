@@ -20,8 +20,13 @@ import google_crc32c
 
 from kvstore.base import faults
 from kvstore.base.tasks import cancel_and_wait, running, wait_event
-from kvstore.store.node.threads import Worker
-from kvstore.store.node.transport import OfferHandler, SnapshotContent, accept_offer, no_preparation
+from kvstore.store.member.transport import (
+    OfferHandler,
+    SnapshotContent,
+    accept_offer,
+    no_preparation,
+)
+from kvstore.store.member.worker import Worker
 from kvstore.store.peers.address import SnapshotRejectedError
 from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.dialer import Dialer, OutboundConnection

@@ -30,9 +30,9 @@ from typing import Any, Final, NamedTuple
 import google_crc32c
 import msgpack
 
-from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, JoinState, JoinStatus
+from kvstore.store.member.transport import MEMBERS_QUERY, Cluster, JoinState, JoinStatus
 from kvstore.store.peers.limits import FRAME_BYTES_MAX
-from kvstore.store.statemachine import Member
+from kvstore.store.statemachine import MemberRecord
 from kvstore.store.statemachine.incarnation import RestoreIdentity
 from raft.messages import Append, Message, to_wire
 from raft.types import Entry
@@ -322,7 +322,9 @@ def read_cluster(fields: Sequence[Any]) -> Cluster:
             raise FrameError("member record is not a list")
         check_types(member, int, str, list, list, bool)
         id_, name, peer_urls, client_urls, is_learner = member
-        members.append(Member(id_, name, _strings(peer_urls), _strings(client_urls), is_learner))
+        members.append(
+            MemberRecord(id_, name, _strings(peer_urls), _strings(client_urls), is_learner)
+        )
     return Cluster(fields[0], tuple(members), status)
 
 

@@ -33,7 +33,7 @@ from kvstore.store.statemachine.features import (
 from kvstore.store.statemachine.hashing import HashResult
 from kvstore.store.statemachine.jobs import Job, run
 from kvstore.store.statemachine.machine import StateMachine
-from kvstore.store.statemachine.membership import ConfContext, Member
+from kvstore.store.statemachine.membership import ConfContext, MemberRecord
 from kvstore.store.statemachine.meta import FormatError
 from kvstore.store.statemachine.prediction import Prediction, keys_named, predict
 from kvstore.store.statemachine.quota import (
@@ -78,7 +78,7 @@ __all__ = (
     "Login",
     "StateMachine",
     "StateMachineConfig",
-    "Member",
+    "MemberRecord",
     "AuthMethod",
     "RangeResult",
     "ApplyResult",

@@ -14,7 +14,7 @@ Applying any put or delete under the prefix writes a record, regardless of its o
    new record and with each timestamped command. Pruning depends only on the entries, never on how
    they are batched. The journal is thus identical on all members at the same applied index, and is
    part of the state hash. Its size in bytes differs between members, so the leader limits that with
-   commands (`kvstore.store.node.maintenance.space`).
+   commands (`kvstore.store.member.maintenance.space_manager`).
 4. Compaction does not affect it.
 """
 

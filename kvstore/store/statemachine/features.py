@@ -3,10 +3,10 @@
 A member stops at the first entry that it does not understand, and diverges if it applies an entry
 differently. Every addition to the log, whether a new kind of command or a new effect of an existing
 one, therefore has a name in `KNOWN`. The leader queries each member for the names that it supports
-(`kvstore.store.node.maintenance.features`) and proposes an entry that enables those supported by
-all. From that entry on, they are permanently in `StateMachine.features` on every member. Features
-in `ON_DEMAND` are enabled only when first needed, so the cluster can be downgraded until then.
-Those in `BASELINE` need no query.
+(`kvstore.store.member.maintenance.feature_negotiator`) and proposes an entry that enables those
+supported by all. From that entry on, they are permanently in `StateMachine.features` on every
+member. Features in `ON_DEMAND` are enabled only when first needed, so the cluster can be downgraded
+until then. Those in `BASELINE` need no query.
 
 Once a feature is enabled, a version that does not support it rejects the data and reports the
 required version. While no feature is enabled, the data has the original format.

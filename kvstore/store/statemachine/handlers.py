@@ -269,7 +269,7 @@ def _cluster_version(pending: PendingState, payload: bytes) -> bytes:
     return b""
 
 
-def _set_member(pending: PendingState, member: membership.Member) -> None:
+def _set_member(pending: PendingState, member: membership.MemberRecord) -> None:
     put_member(pending.txn, member.id, member)
     members = {**pending.state.members, member.id: member}
     pending.state = pending.state._replace(members=members)

@@ -14,7 +14,7 @@ these entries *begins* the incarnation:
 The revisions that the jump skips are *lost*: clients may have seen them in an earlier incarnation,
 so reads and watches treat them as compacted. The history before them stays readable.
 
-`kvstore.store.node.membership.restored` proposes the entries.
+`kvstore.store.member.membership.restored` proposes the entries.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ from kvstore.store.statemachine.limits import (
     SWEEP_HASHED_BYTES,
     SWEEP_HASHED_RECORDS,
 )
-from kvstore.store.statemachine.membership import Member
+from kvstore.store.statemachine.membership import MemberRecord
 from kvstore.store.statemachine.meta import (
     NEVER_COMPACTED,
     SweepState,
@@ -149,7 +149,7 @@ class StateMachine:
         return self._state.applied_term
 
     @property
-    def members(self) -> Mapping[int, Member]:
+    def members(self) -> Mapping[int, MemberRecord]:
         """The members by ID."""
         return self._state.members
 
@@ -312,7 +312,7 @@ class StateMachine:
 
     # Mutations
 
-    def bootstrap(self, members: Iterable[Member], *, index: int, term: int) -> None:
+    def bootstrap(self, members: Iterable[MemberRecord], *, index: int, term: int) -> None:
         """Initializes an empty store with the initial members, as the state after entry `index`.
 
         All members of a new cluster do this identically, and their logs start after `index`.

@@ -18,7 +18,7 @@ from kvstore.store.statemachine.command import CommandError
 from raft.types import ConfChange, ConfChangeKind, ConfState
 
 
-class Member(NamedTuple):
+class MemberRecord(NamedTuple):
     """A cluster member. `name` and `client_urls` are empty until its first start."""
 
     id: int
@@ -32,7 +32,7 @@ class ConfContext(NamedTuple):
     """The contents of `ConfChange.context`, which is opaque to Raft."""
 
     request_id: int
-    member: Member
+    member: MemberRecord
     promote: bool = False
     """For ADD_VOTER: whether this promotes an existing learner."""
     max_learners: int = 0
@@ -64,23 +64,23 @@ class ConfContext(NamedTuple):
             ) from error
 
 
-def pack_member(member: Member) -> bytes:
+def pack_member(member: MemberRecord) -> bytes:
     """Encodes a member's record for the `members` table."""
     packed: bytes = msgpack.packb(list(member))
     return packed
 
 
-def unpack_member(record: bytes) -> Member:
+def unpack_member(record: bytes) -> MemberRecord:
     """Decodes the output of `pack_member`."""
     return _member(msgpack.unpackb(record))
 
 
-def _member(fields: list) -> Member:  # type: ignore[type-arg]
+def _member(fields: list) -> MemberRecord:  # type: ignore[type-arg]
     number, name, peer_urls, client_urls, is_learner = fields
-    return Member(number, name, tuple(peer_urls), tuple(client_urls), bool(is_learner))
+    return MemberRecord(number, name, tuple(peer_urls), tuple(client_urls), bool(is_learner))
 
 
-def conf_state(members: Iterable[Member]) -> ConfState:
+def conf_state(members: Iterable[MemberRecord]) -> ConfState:
     """Returns the Raft configuration of voters and learners."""
     voters: list[int] = []
     learners: list[int] = []
@@ -92,7 +92,7 @@ def conf_state(members: Iterable[Member]) -> ConfState:
 def change_error(
     change: ConfChange,
     context: ConfContext,
-    members: Mapping[int, Member],
+    members: Mapping[int, MemberRecord],
     removed: Set[int],
     *,
     max_learners: int,
@@ -134,7 +134,7 @@ def change_error(
     return errors.PEER_URL_EXISTS if taken else None
 
 
-def _urls_taken(node_id: int, candidate: Member, members: Mapping[int, Member]) -> bool:
+def _urls_taken(node_id: int, candidate: MemberRecord, members: Mapping[int, MemberRecord]) -> bool:
     return any(
         url in member.peer_urls
         for member in members.values()
@@ -144,8 +144,8 @@ def _urls_taken(node_id: int, candidate: Member, members: Mapping[int, Member]) 
 
 
 def apply_change(
-    change: ConfChange, context: ConfContext, members: Mapping[int, Member]
-) -> Member | None:
+    change: ConfChange, context: ConfContext, members: Mapping[int, MemberRecord]
+) -> MemberRecord | None:
     """Returns the affected member after a valid change, or None if it was removed."""
     existing = members.get(change.node_id)
     match change.kind:

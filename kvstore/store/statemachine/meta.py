@@ -32,7 +32,7 @@ from kvstore.store.statemachine.incarnation import (
     pack_lost_revisions,
     unpack_incarnation,
 )
-from kvstore.store.statemachine.membership import Member, pack_member, unpack_member
+from kvstore.store.statemachine.membership import MemberRecord, pack_member, unpack_member
 from kvstore.store.statemachine.tables import MEMBERS, META, REMOVED, member_id
 from kvstore.store.statemachine.write_txn import AppliedState
 from kvstore.store.storage.errors import IncompatibleStoreError
@@ -241,7 +241,7 @@ def put_carried(txn: WriteTxn, records: Mapping[bytes, bytes]) -> None:
     load_state(txn)
 
 
-def put_member(txn: WriteTxn, number: int, member: Member | None) -> None:
+def put_member(txn: WriteTxn, number: int, member: MemberRecord | None) -> None:
     """Writes a member's record or, for None, deletes it and records the ID as removed."""
     if member is not None:
         txn.put(MEMBERS, member_id(number), pack_member(member))

@@ -30,7 +30,7 @@ from kvstore.store.statemachine.limits import (
     VERSION_CACHE_ENTRIES,
     VERSION_KEY_BYTES,
 )
-from kvstore.store.statemachine.membership import Member
+from kvstore.store.statemachine.membership import MemberRecord
 from kvstore.store.statemachine.mvcc import fetch, index_deleted_keys, newest_any, stored, walk
 from kvstore.store.statemachine.reads.ranges import RangeReader
 from kvstore.store.statemachine.results import DELETE, PUT, Change, Login, new_change
@@ -90,7 +90,7 @@ class AppliedState(NamedTuple):
     applied_index: int
     applied_term: int
     cluster_version: str
-    members: Mapping[int, Member]
+    members: Mapping[int, MemberRecord]
     removed: frozenset[int]
     alarms: frozenset[tuple[int, int]]
     """The active alarms as (member ID, alarm type)."""

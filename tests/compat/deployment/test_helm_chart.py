@@ -353,7 +353,7 @@ def test_the_server_accepts_the_wildcard_listeners(values: dict[str, Any]) -> No
     (container,) = resources["StatefulSet", "kvstore"]["spec"]["template"]["spec"]["containers"]
     flags = [each.replace("$(POD)", PODS[0]) for each in container["args"][1:]]
     variables = resources["ConfigMap", "kvstore-cluster"]["data"] | {"KVSTORE_ROOT_PASSWORD": "pw"}
-    node = build_config(read_settings(flags, variables)).node
+    node = build_config(read_settings(flags, variables)).member
     assert node.peer_policy == PeerPolicy(verifies_peers=True)
 
 

@@ -31,9 +31,9 @@ from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.backup.history import keys_at, read_history
 from kvstore.store.backup.importing import import_file
 from kvstore.store.backup.time_marks import MARK
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.directory import MemberFiles
-from kvstore.store.node.host import OsHost
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.data.member_files import MemberFiles
+from kvstore.store.member.host import OsHost
 from kvstore.store.statemachine import StateMachine, run
 from kvstore.store.statemachine.features import AUTH
 from kvstore.store.statemachine.leases import load_leases
@@ -294,7 +294,7 @@ def test_requests_that_change_no_key_do_not_block_a_restore(
         )
         assert output.startswith("Restored revision 2 ")
         assert AUTH in read_backup(file).machine.features  # Otherwise all writes would fail.
-        config = NodeConfig(
+        config = MemberConfig(
             name="a",
             data_dir=etcd.data,
             listen_peer_urls=(),

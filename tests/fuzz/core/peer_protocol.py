@@ -15,10 +15,10 @@ import msgpack
 
 from kvstore.base.metrics import Metrics
 from kvstore.errors import EtcdError
-from kvstore.store.node import peer_rpc
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.threads import ThreadWorker
-from kvstore.store.node.transport import Cluster, LocalMember
+from kvstore.store.member import peer_rpc
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.transport import Cluster, LocalMember
+from kvstore.store.member.worker import ThreadWorker
 from kvstore.store.peers import wire
 from kvstore.store.peers.address import Address, AddressError
 from kvstore.store.peers.channel import Channel
@@ -28,7 +28,7 @@ from kvstore.store.peers.server import InboundConnection, PeerServer
 from kvstore.store.peers.snapshot_transfer import SnapshotSink
 from kvstore.store.peers.window import Window
 from kvstore.store.peers.wire import FrameError, FrameKind, FrameReader, Hello, Purpose
-from kvstore.store.statemachine import Member
+from kvstore.store.statemachine import MemberRecord
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.snapshot import SnapshotHeader, SnapshotWriter
 from kvstore.store.storage.store import EngineInfo
@@ -143,7 +143,7 @@ def _hello(purpose: int = Purpose.PEER) -> bytes:
 
 
 def _cluster() -> bytes:
-    member = Member(_OWN, "one", ("http://a:2380",), ("http://a:2379",), False)
+    member = MemberRecord(_OWN, "one", ("http://a:2380",), ("http://a:2379",), False)
     return wire.cluster_frame(Cluster(_CLUSTER, (member,)))
 
 
@@ -155,7 +155,7 @@ async def _echo(payload: bytes) -> bytes:
 
 
 def _local_member(directory: Path) -> LocalMember:
-    config = NodeConfig(
+    config = MemberConfig(
         name="one",
         data_dir=directory,
         listen_peer_urls=("http://127.0.0.1:0",),
@@ -218,7 +218,7 @@ class _PeerPort(_Port):
         local = _local_member(directory)
         self._peers = peers = Peers(local, TcpNetwork())
         peers._dialer = _NoDialer()  # type: ignore[assignment]
-        peers.update([Member(_PEER, "two", ("http://127.0.0.1:1",), (), False)])
+        peers.update([MemberRecord(_PEER, "two", ("http://127.0.0.1:1",), (), False)])
         self._worker = ThreadWorker("fuzz-snapshots")
         peers._sink = SnapshotSink(
             _CLUSTER,

@@ -15,10 +15,10 @@ from prometheus_client import generate_latest
 from kvstore.base.metrics import Metrics
 from kvstore.errors import EtcdError
 from kvstore.frontends.grpc.call import MethodTable
-from kvstore.frontends.http.collectors import HealthCollector, NodeCollector
+from kvstore.frontends.http.collectors import HealthCollector, MemberCollector
 from kvstore.frontends.http.health import LIVE_CHECKS, READY_CHECKS, HealthChecks
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 from kvstore.store.statemachine import CommandKind
 from tests.fuzz.core.grpc_methods import TARGETS as METHODS
 from tests.fuzz.core.grpc_methods import requests, serve
@@ -26,7 +26,7 @@ from tests.fuzz.protobuf import WORDS
 from tests.fuzz.registry import Feed, RejectedError, Target
 from tests.support.event_loops import SimulatedLoop
 from tests.support.in_process.apis import build_api
-from tests.unit.store.node.nodes import Nodes
+from tests.unit.store.member.nodes import Nodes
 
 __all__ = ("TARGETS",)
 
@@ -44,7 +44,7 @@ _BLOCKING_METHODS = ("Lock", "Campaign", "Observe", "Watch", "Leader")
 
 
 @asynccontextmanager
-async def _member(directory: Path) -> AsyncIterator[Node]:
+async def _member(directory: Path) -> AsyncIterator[Member]:
     nodes = Nodes(directory, unsafe_no_fsync=True)
     try:
         (node,) = await nodes.start_all("n1")
@@ -56,12 +56,12 @@ async def _member(directory: Path) -> AsyncIterator[Node]:
 class _MonitoredMember:
     """The member under test, with checks that must pass after any request."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Member) -> None:
         self.table: MethodTable = build_api(node).table
         self._node = node
         self._metrics = Metrics()
         self._checks = HealthChecks(node, self._metrics, timeout_s=2.0)
-        for collector in (NodeCollector(node), HealthCollector(self._metrics)):
+        for collector in (MemberCollector(node), HealthCollector(self._metrics)):
             self._metrics.registry.register(collector)
 
     async def check(self) -> None:

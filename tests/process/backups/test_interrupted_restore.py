@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.directory import MemberFiles
-from kvstore.store.node.host import OsHost
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.data.member_files import MemberFiles
+from kvstore.store.member.host import OsHost
 from kvstore.store.storage.errors import WalMissingError
 from tests.support.time_limits import until
 
@@ -36,7 +36,7 @@ def interrupt(directory: Path, number: signal.Signals, *words: str) -> None:
 
 def test_no_empty_cluster_starts_from_a_killed_restore(tmp_path: Path) -> None:
     interrupt(tmp_path, signal.SIGKILL, "restore", f"--data-dir={tmp_path}")
-    config = NodeConfig(
+    config = MemberConfig(
         name="default",
         data_dir=tmp_path,
         listen_peer_urls=(),

@@ -27,12 +27,12 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.directory import MemberFiles
-from kvstore.store.node.data.recovery import apply_log, recover
-from kvstore.store.node.host import OsHost
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.data.member_files import MemberFiles
+from kvstore.store.member.data.recovery import apply_log, recover
+from kvstore.store.member.host import OsHost
 from kvstore.store.statemachine import CommandKind, StateMachine, StateView, encode, run
-from kvstore.store.statemachine.membership import Member
+from kvstore.store.statemachine.membership import MemberRecord
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.layout import Layout
 from kvstore.store.storage.wal.log import WalIdentity
@@ -56,9 +56,9 @@ Reading = dict[str, Any]
 """Everything that clients can read or members compare, by name."""
 
 
-def _config(directory: Path) -> NodeConfig:
+def _config(directory: Path) -> MemberConfig:
     url = ("http://localhost:2380",)
-    return NodeConfig(
+    return MemberConfig(
         name="a",
         data_dir=directory,
         listen_peer_urls=url,
@@ -76,7 +76,7 @@ def build(directory: Path) -> None:
     files = MemberFiles.lock(config, OsHost())
     files.begin_bootstrap()
     machine = StateMachine(files.open_store(), files.machine_config)
-    machine.bootstrap([Member(_MEMBER, "a")], index=1, term=1)
+    machine.bootstrap([MemberRecord(_MEMBER, "a")], index=1, term=1)
     files.write_snapshot(_CLUSTER)
     wal = files.create_log(WalIdentity(_CLUSTER, _MEMBER), (1, 1), HardState(1, _MEMBER, 1))
     index = 1

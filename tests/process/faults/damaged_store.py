@@ -18,7 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.host import OsHost
+from kvstore.store.member.host import OsHost
 from kvstore.store.statemachine import StateMachine, run
 from kvstore.store.statemachine.command import CommandKind, encode
 from kvstore.store.storage.errors import StorageError

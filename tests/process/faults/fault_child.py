@@ -29,18 +29,18 @@ from typing import Any
 from kvstore.base import faults
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.directory import MemberFiles
-from kvstore.store.node.data.recovery import recover
-from kvstore.store.node.host import OsHost
-from kvstore.store.node.node import Node
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.data.member_files import MemberFiles
+from kvstore.store.member.data.recovery import recover
+from kvstore.store.member.host import OsHost
+from kvstore.store.member.member import Member
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.statemachine import CommandKind, StateMachine
 from kvstore.store.storage.errors import StorageError
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.server.single_member import NoNetwork
-from tests.unit.store.node.nodes import get
+from tests.unit.store.member.nodes import get
 
 KEYS = 24
 VALUE_BYTES = 1500
@@ -53,10 +53,10 @@ def emit(*words: Any) -> None:
     os.write(1, json.dumps(words).encode() + b"\n")
 
 
-def config(directory: Path, name: str, cluster: dict[str, str], state: str = "new") -> NodeConfig:
+def config(directory: Path, name: str, cluster: dict[str, str], state: str = "new") -> MemberConfig:
     """Returns a config with small limits, so that segments and snapshots occur within a second."""
     url = (cluster[name],)
-    return NodeConfig(
+    return MemberConfig(
         name=name,
         data_dir=directory / name,
         listen_peer_urls=url,
@@ -78,8 +78,8 @@ def urls_of(directory: Path) -> dict[str, str]:
     return {name: f"http://127.0.0.1:{port}" for name, port in ports.items()}
 
 
-def single_node(directory: Path) -> Node:
-    return Node(config(directory, "a", {"a": "http://a:2380"}), network=NoNetwork())
+def single_node(directory: Path) -> Member:
+    return Member(config(directory, "a", {"a": "http://a:2380"}), network=NoNetwork())
 
 
 # ---- traffic ----------------------------------------------------------------------------------
@@ -88,7 +88,7 @@ def single_node(directory: Path) -> Node:
 class Traffic:
     """Writes unique values and reports each request and its acknowledgment."""
 
-    def __init__(self, node: Node, seed: int) -> None:
+    def __init__(self, node: Member, seed: int) -> None:
         self._node = node
         self._rng = random.Random(seed)
         self._seed = seed
@@ -138,7 +138,7 @@ class Traffic:
         return f"{name} ".ljust(VALUE_BYTES, "v")
 
 
-async def compact(node: Node, revision: int) -> None:
+async def compact(node: Member, revision: int) -> None:
     if revision <= node.machine.compact_revision:
         return
     request = rpc_pb2.CompactionRequest(revision=revision)
@@ -166,7 +166,7 @@ async def live(directory: Path, seed: int) -> None:
         emit("did not stop cleanly", type(error).__name__, str(error))
 
 
-async def run_workload(node: Node, seed: int) -> None:
+async def run_workload(node: Member, seed: int) -> None:
     await until_async(lambda: node.is_leader)
     traffic = Traffic(node, seed)
     for _ in range(3):
@@ -188,13 +188,13 @@ async def attempt(work: Awaitable[Any]) -> None:
 async def join(directory: Path, seed: int) -> None:
     """Adds a second member, which receives a snapshot, and then writes through both."""
     urls = urls_of(directory)
-    first = Node(config(directory, "a", {"a": urls["a"]}), network=TcpNetwork())
+    first = Member(config(directory, "a", {"a": urls["a"]}), network=TcpNetwork())
     await first.start()
     await until_async(lambda: first.leader_id)
     if len(first.machine.members) == 1:
         await Traffic(first, seed).burst(30)
         await first.cluster.add([urls["b"]], False)
-    second = Node(config(directory, "b", urls, "existing"), network=TcpNetwork())
+    second = Member(config(directory, "b", urls, "existing"), network=TcpNetwork())
     await second.start()
     await until_async(lambda: first.leader_id == second.leader_id != 0)
     await until_async(lambda: second.machine.applied_index >= first.machine.applied_index)
@@ -212,7 +212,7 @@ async def settle(directory: Path, seed: int) -> None:
 
 async def settle_both(directory: Path, seed: int) -> None:
     urls = urls_of(directory)
-    first = Node(config(directory, "a", {"a": urls["a"]}), network=TcpNetwork())
+    first = Member(config(directory, "a", {"a": urls["a"]}), network=TcpNetwork())
     await first.start()
     raft = runtime_of(first).core.raft
     # A single member elects itself and applies its whole log, unless the log adds a second member.
@@ -224,7 +224,7 @@ async def settle_both(directory: Path, seed: int) -> None:
     )
     nodes = [first]
     if len(first.machine.members) > 1:
-        nodes.append(Node(config(directory, "b", urls, "existing"), network=TcpNetwork()))
+        nodes.append(Member(config(directory, "b", urls, "existing"), network=TcpNetwork()))
         await nodes[1].start()
     await until_async(lambda: first.leader_id)
     await report(first, "settled", seed)
@@ -233,7 +233,7 @@ async def settle_both(directory: Path, seed: int) -> None:
     await asyncio.gather(*(node.stop() for node in nodes))
 
 
-async def report(node: Node, word: str, seed: int) -> None:
+async def report(node: Member, word: str, seed: int) -> None:
     """Writes one more key to prove that the member works, and reports all data and hashes."""
     everything = await get(node, b"\0", range_end=b"\0")
     pairs = {
@@ -246,7 +246,7 @@ async def report(node: Node, word: str, seed: int) -> None:
     emit(word, {"pairs": pairs, "revision": revision, "hashes": await hashes(node)})
 
 
-async def hashes(node: Node) -> list[int]:
+async def hashes(node: Member) -> list[int]:
     """Returns the history and state hashes, with the applied index at which they were taken."""
     while True:
         index = node.machine.applied_index
@@ -262,7 +262,7 @@ async def hashes(node: Node) -> list[int]:
             return taken
 
 
-async def hashes_at_one_index(one: Node, other: Node) -> list[list[int]] | None:
+async def hashes_at_one_index(one: Member, other: Member) -> list[list[int]] | None:
     """Returns None while the applied indexes differ, as when members are publishing attributes."""
     both = [await hashes(one), await hashes(other)]
     return both if both[0][-1] == both[1][-1] else None
@@ -301,7 +301,7 @@ def machine_hashes(machine: StateMachine) -> list[int]:
     return [result.hash, result.compact_revision, state, machine.revision, machine.applied_index]
 
 
-async def run_until_stopped(node: Node, work: Awaitable[None]) -> None:
+async def run_until_stopped(node: Member, work: Awaitable[None]) -> None:
     """Runs `work` until it finishes or the member stops, and reports the reason for a stop."""
     working = asyncio.ensure_future(work)
     ending = asyncio.ensure_future(node.wait_stopped())

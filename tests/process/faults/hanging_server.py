@@ -13,7 +13,7 @@ import time
 
 from kvstore.cli.main import main
 from kvstore.server import watchdog
-from kvstore.store.node.loop import MemberLoop
+from kvstore.store.member.loop import MemberLoop
 from kvstore.store.storage.disk import OsFile
 
 HANG = os.environ["HANG"]

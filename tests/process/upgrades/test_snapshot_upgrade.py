@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.limits import LIVE_SNAPSHOT_MIN_BYTES
+from kvstore.store.member.limits import LIVE_SNAPSHOT_MIN_BYTES
 from tests.support import commits
 from tests.support.ports import free_ports
 from tests.support.rpc import Rpc

@@ -260,7 +260,7 @@ class LivenessPhase:
 
     def _core_is_up(self) -> bool:
         return all(
-            p.serving and p.node is not None and p.node.maintenance.disk.problem is None
+            p.serving and p.member is not None and p.member.maintenance.disk.problem is None
             for p in self.core
         )
 

@@ -10,7 +10,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from kvstore.errors import EtcdError
-from kvstore.store.node.errors import StartupError
+from kvstore.store.member.errors import StartupError
 from kvstore.store.storage.errors import StorageError
 from tests.sim.checks.observer import ViolationError
 from tests.sim.storage.disk import ProcessDied

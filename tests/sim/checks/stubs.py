@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.store.statemachine import ApplyResult, Member, StateMachine
+from kvstore.store.statemachine import ApplyResult, MemberRecord, StateMachine
 from kvstore.store.statemachine.command import CommandKind, encode
 from raft.config import Config
 from raft.log import RaftLog
@@ -53,7 +53,7 @@ class StubWorld:
         self.processes: dict[str, StubProcess] = {}
         self.shared_state: dict[Any, Any] = {}
         self.election_ns = 1_000_000_000
-        self.decided: tuple[dict[int, Member], int] = ({}, 0)
+        self.decided: tuple[dict[int, MemberRecord], int] = ({}, 0)
 
 
 class StubRaft:
@@ -109,7 +109,7 @@ class StubRaft:
 
 
 class StubProcess:
-    """A running process. Member 1 is named `n1`, and so on."""
+    """A running process. MemberRecord 1 is named `n1`, and so on."""
 
     def __init__(self, world: StubWorld, member_id: int = 1) -> None:
         self.name = f"n{member_id}"
@@ -124,7 +124,7 @@ class StubProcess:
         )
         self.raft = StubRaft(member_id)
         self.machine = StateMachine(MemoryStore(StateMachine.TABLES))
-        members = [Member(number, (f"http://n{number}",)) for number in (1, 2, 3)]
+        members = [MemberRecord(number, (f"http://n{number}",)) for number in (1, 2, 3)]
         self.machine.bootstrap(members, index=GENESIS, term=GENESIS)
         self.config = SimpleNamespace(
             unsafe_no_fsync=False,

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.store.node import limits
+from kvstore.store.member import limits
 from kvstore.store.statemachine import ApplyResult
 from raft.messages import (
     Append,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.store.node import limits
+from kvstore.store.member import limits
 from raft.limits import ENTRY_OVERHEAD_BYTES, READS_WAITING_MAX
 from raft.types import Role
 from tests.sim.checks.observer import Invariant

@@ -18,7 +18,7 @@ from tests.sim.tracking.internals import command_in
 
 if TYPE_CHECKING:
     from kvstore.errors import EtcdError
-    from kvstore.store.node.callbacks import Done
+    from kvstore.store.member.callbacks import Done
     from kvstore.store.statemachine import ApplyResult
     from tests.sim.process import Process
     from tests.sim.world import World

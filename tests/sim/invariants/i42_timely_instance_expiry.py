@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from kvstore.registry.limits import REMOVAL_RETRY_S
-from kvstore.store.node import timing
+from kvstore.store.member import timing
 from raft.types import Role
 from tests.linear.history import Outcome
 from tests.sim.checks.observer import Invariant

@@ -14,7 +14,7 @@ from tests.sim.checks.observer import Invariant
 
 if TYPE_CHECKING:
     from kvstore.errors import EtcdError
-    from kvstore.store.node.callbacks import Done
+    from kvstore.store.member.callbacks import Done
     from kvstore.store.statemachine import ApplyResult
     from raft.types import Entry
     from tests.sim.process import Process

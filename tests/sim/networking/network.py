@@ -14,8 +14,8 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.errors import Code, EtcdError
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.transport import (
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.transport import (
     LEADER_QUERY,
     MEMBERS_QUERY,
     Cluster,
@@ -24,7 +24,7 @@ from kvstore.store.node.transport import (
 )
 from kvstore.store.peers.limits import FORMER_PEERS_WAIT_S, QUERY_TIMEOUT_S
 from kvstore.store.peers.wire import FrameReader, cluster_frame, read_cluster, unpack
-from kvstore.store.statemachine import Member
+from kvstore.store.statemachine import MemberRecord
 from raft.messages import InstallSnapshot, Message
 from tests.sim.networking.link import Link, settle
 from tests.sim.networking.streams import Transfers
@@ -179,7 +179,7 @@ class SimNetwork:
 
 
 class _ProcessNetwork:
-    """`kvstore.store.node.transport.PeerNetwork` for one process."""
+    """`kvstore.store.member.transport.PeerNetwork` for one process."""
 
     def __init__(self, network: SimNetwork, process: Process) -> None:
         self._network = network
@@ -188,7 +188,7 @@ class _ProcessNetwork:
     def connect(self, local: LocalMember) -> SimTransport:
         return SimTransport(self._network, self._process, local)
 
-    async def wait(self, config: NodeConfig, respond: Callable[[int], Cluster]) -> _WaitingPort:
+    async def wait(self, config: MemberConfig, respond: Callable[[int], Cluster]) -> _WaitingPort:
         """Opens the peer port of a process that has not finished starting."""
         return _WaitingPort(self._network, self._process, respond)
 
@@ -230,7 +230,7 @@ class _ProcessNetwork:
 
 
 class _WaitingPort:
-    """`kvstore.store.node.transport.WaitingPort` of one process."""
+    """`kvstore.store.member.transport.WaitingPort` of one process."""
 
     def __init__(
         self, network: SimNetwork, process: Process, answer: Callable[[int], Cluster]
@@ -238,16 +238,16 @@ class _WaitingPort:
         self.process = process
         self._network = network
         self._answer = answer
-        self._dialers: dict[tuple[int, int], Member] = {}
+        self._dialers: dict[tuple[int, int], MemberRecord] = {}
         """The peers that have dialed, by the cluster and member IDs that they expected."""
         network.waiting[process.name] = self
 
     def dialed_by(self, sender: LocalMember, target_id: int) -> None:
         """Records a peer's rejected connection attempt."""
-        peer = Member(sender.member_id, peer_urls=sender.config.advertise_peer_urls)
+        peer = MemberRecord(sender.member_id, peer_urls=sender.config.advertise_peer_urls)
         self._dialers[sender.cluster_id, target_id] = peer
 
-    async def wait_for_peer(self, cluster_id: int, member_id: int) -> Member | None:
+    async def wait_for_peer(self, cluster_id: int, member_id: int) -> MemberRecord | None:
         """Waits, and returns a peer that dialed this member of this cluster, if any."""
         await asyncio.sleep(FORMER_PEERS_WAIT_S)
         return self._dialers.get((cluster_id, member_id))
@@ -263,7 +263,7 @@ class _WaitingPort:
 
 
 class SimTransport:
-    """`kvstore.store.node.transport.PeerTransport` of one incarnation of a process."""
+    """`kvstore.store.member.transport.PeerTransport` of one incarnation of a process."""
 
     def __init__(self, network: SimNetwork, process: Process, local: LocalMember) -> None:
         self.network = network
@@ -302,7 +302,7 @@ class SimTransport:
         self.links.clear()
         self.unknown_peers.clear()
 
-    def update(self, members: Sequence[Member]) -> None:
+    def update(self, members: Sequence[MemberRecord]) -> None:
         """Sets the current peers and closes links to former ones."""
         present = {member.id: member for member in members if member.peer_urls}
         present.pop(self.member_id, None)

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from kvstore.store.node.transport import SnapshotContent
+from kvstore.store.member.transport import SnapshotContent
 from kvstore.store.peers.address import SnapshotRejectedError
 from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.dialer import OutboundConnection

@@ -110,9 +110,9 @@ def peer_urls(process: Process) -> list[str]:
 @contextmanager
 def directed(members: int, seed: int = 1, **settings: Any) -> Iterator[DirectedCluster]:
     """Yields a cluster whose members have been connected long enough to be considered active.
-    `settings` override fields of `NodeConfig`."""
+    `settings` override fields of `MemberConfig`."""
     params = Params(seed, "short", 10**9, members, heartbeat_ms=100)
-    params.bounds["kvstore.store.node.membership.checks.HEALTHY_CONNECTION_S"] = (
+    params.bounds["kvstore.store.member.membership.validator.HEALTHY_CONNECTION_S"] = (
         _HEALTHY_CONNECTION_S
     )
     hooks = sys.get_asyncgen_hooks()

@@ -6,12 +6,12 @@ from __future__ import annotations
 import pytest
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.limits import DISK_CHECK_S
+from kvstore.store.member.limits import DISK_CHECK_S
 from tests.sim.networking.client_network import CallStatus
 from tests.sim.params import ENOUGH_FREE_BYTES, MIN_FREE_BYTES
 from tests.sim.scenarios.scripted_cluster import KEY, directed
 
-_MODULE = "kvstore.store.node.data.disk_account."
+_MODULE = "kvstore.store.member.data.disk_account."
 
 
 @pytest.mark.parametrize("full_for_s", [3.1, 3.5, 3.9])

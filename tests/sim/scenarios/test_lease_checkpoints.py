@@ -230,7 +230,7 @@ def random_history(seed: int, steps: int = 200) -> None:
                 if ttl_s and lease_id not in busy:
                     promised[lease_id] = max(promised.get(lease_id, 0), sent_ns + ttl_s * SECOND)
 
-            member.loop.call_soon(member.node.leases.keep_alive, lease_id, done)
+            member.loop.call_soon(member.member.leases.keep_alive, lease_id, done)
 
         def regrant(member, lease_id):
             busy.add(lease_id)

@@ -47,7 +47,7 @@ def test_a_mass_expiry_has_no_fixed_rate() -> None:
         sim.until(lambda: not sim.leader.machine.leases, 2.2)
 
 
-@patch("kvstore.store.node.leases.expiry.LEASE_EXPIRY_WINDOW", 12)
+@patch("kvstore.store.member.leases.expirer.LEASE_EXPIRY_WINDOW", 12)
 @pytest.mark.parametrize(
     ("keys", "key_bytes", "per_entry"), [(1, 0, 6), (5, 0, 2), (1, 1_000, 3), (30, 0, 1)]
 )

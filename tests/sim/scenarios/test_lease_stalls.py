@@ -266,7 +266,7 @@ def expire_many(sim, count):
     return left[-1]
 
 
-@patch("kvstore.store.node.leases.expiry.LEASE_EXPIRY_WINDOW", 1)
+@patch("kvstore.store.member.leases.expirer.LEASE_EXPIRY_WINDOW", 1)
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_a_renewal_does_not_wait_for_a_mass_expiry_on_its_stream(through) -> None:
     with directed(3) as sim:
@@ -282,7 +282,7 @@ def test_a_renewal_does_not_wait_for_a_mass_expiry_on_its_stream(through) -> Non
         assert len(sim.leader.machine.leases) > 5
 
 
-@patch("kvstore.store.node.leases.expiry.LEASE_EXPIRY_WINDOW", 1)
+@patch("kvstore.store.member.leases.expirer.LEASE_EXPIRY_WINDOW", 1)
 def test_a_renewal_does_not_wait_for_the_revocation_of_another_lease_in_its_batch() -> None:
     with directed(3) as sim:
         follower = next(each for each in sim.members if each is not sim.leader)
@@ -294,7 +294,7 @@ def test_a_renewal_does_not_wait_for_the_revocation_of_another_lease_in_its_batc
 
         def renew():
             for each in (expired, LEASE):
-                follower.node.leases.keep_alive(
+                follower.member.leases.keep_alive(
                     each, lambda ttl, _, id_=each: ttls.update({id_: ttl})
                 )
 

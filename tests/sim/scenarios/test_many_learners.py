@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.limits import (
+from kvstore.store.member.limits import (
     LEARNER_FAN_OUT,
     LEARNER_ROUND_INTERVAL_S,
     RELAY_POLL_INTERVAL_S,
@@ -77,7 +77,7 @@ def test_thirty_learners_keep_up_through_crashes_promotion_and_failover() -> Non
 def test_learner_partitioned_from_voters_replicates_through_a_relay(
     fan_out: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.store.node.replication.learner_relay.LEARNER_FAN_OUT", fan_out)
+    monkeypatch.setattr("kvstore.store.member.replication.learner_relay.LEARNER_FAN_OUT", fan_out)
     with directed(3, max_learners=fan_out + 1) as sim:
         voters = sim.members
         learners = [add_learner(sim) for _ in range(fan_out + 1)]

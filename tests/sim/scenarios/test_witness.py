@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.limits import WITNESS_SYNC_S
+from kvstore.store.member.limits import WITNESS_SYNC_S
 from kvstore.store.storage.wal.witness import WITNESS_NAME, read_witness
 from tests.sim.scenarios.scripted_cluster import directed
 

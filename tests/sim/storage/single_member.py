@@ -12,15 +12,15 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from kvstore.errors import EtcdError
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.bootstrap import open_member
-from kvstore.store.node.host import Host, Lock
-from kvstore.store.node.limits import SNAPSHOT_FILES_RETAINED
-from kvstore.store.node.member import MemberCore
-from kvstore.store.node.threads import Report
-from kvstore.store.node.timing import Timing
-from kvstore.store.node.transport import PeerNetwork
-from kvstore.store.node.writes.proposals import RequestIds
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.core import MemberCore
+from kvstore.store.member.data.bootstrap import open_member
+from kvstore.store.member.host import Host, Lock
+from kvstore.store.member.limits import SNAPSHOT_FILES_RETAINED
+from kvstore.store.member.timing import Timing
+from kvstore.store.member.transport import PeerNetwork
+from kvstore.store.member.worker import Report
+from kvstore.store.member.writes.proposals import RequestIds
 from kvstore.store.statemachine import StateMachine, StateView
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.storage.layout import Layout
@@ -44,10 +44,10 @@ _ITERATIONS_MAX: Final = 10_000
 _REQUEST_BYTES: Final = 1 << 20
 
 
-def solo_config(data_dir: Path, *, segment_bytes: int = 4096) -> NodeConfig:
+def solo_config(data_dir: Path, *, segment_bytes: int = 4096) -> MemberConfig:
     """Returns the configuration of a single-member cluster with small WAL segments."""
     url = ("http://solo:2380",)
-    return NodeConfig(
+    return MemberConfig(
         name="solo",
         data_dir=data_dir,
         listen_peer_urls=url,
@@ -78,7 +78,7 @@ class _NoopLock:
 
 
 class SoloHost:
-    """Implements `kvstore.store.node.host.Host` for one process on a virtual disk."""
+    """Implements `kvstore.store.member.host.Host` for one process on a virtual disk."""
 
     def __init__(self, disk: VirtualDisk) -> None:
         self._disk = disk
@@ -129,7 +129,7 @@ def _finished[T](coroutine: Coroutine[Any, Any, T]) -> T:
 class _NoPeers:
     """The network and the peer port of a member that no peer ever dials."""
 
-    async def wait(self, _config: NodeConfig, _respond: object) -> _NoPeers:
+    async def wait(self, _config: MemberConfig, _respond: object) -> _NoPeers:
         return self
 
     async def wait_for_peer(self, _cluster_id: int, _member_id: int) -> None:
@@ -142,7 +142,7 @@ class _NoPeers:
 class SoloMember:
     """One process incarnation. Its methods raise the product's errors and ProcessDied."""
 
-    def __init__(self, host: Host, config: NodeConfig, note: Callable[[Entry], None]) -> None:
+    def __init__(self, host: Host, config: MemberConfig, note: Callable[[Entry], None]) -> None:
         """Opens or bootstraps the member. `note` receives every entry before it is logged."""
         self._note = note
         self._start = int(host.wall_s() * 1000)
@@ -155,7 +155,7 @@ class SoloMember:
         """The highest term known to be durable."""
         self.core = self._build_core(config)
 
-    def _build_core(self, config: NodeConfig) -> MemberCore:
+    def _build_core(self, config: MemberConfig) -> MemberCore:
         opened, start = self._opened, self.start
         raft = RaftNode(
             Config(opened.member_id, election_ticks=_ELECTION_TICKS, random=lambda n: n // 2),

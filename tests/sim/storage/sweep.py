@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.errors import COMPACTED, EtcdError
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.bootstrap import GENESIS, initial_members
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.data.bootstrap import GENESIS, initial_members
 from kvstore.store.statemachine import StateMachine, run
 from raft.types import Entry, EntryKind
 from tests.sim.prng import Prng
@@ -84,7 +84,7 @@ class MemberHistory:
     acknowledged: int = 0
     term: int = 0
     """The highest term known to be durable."""
-    config: NodeConfig = _CONFIG
+    config: MemberConfig = _CONFIG
     member: SoloMember | None = None
 
     def branch(self, rng: Prng) -> MemberHistory:
@@ -234,7 +234,7 @@ class MemberHistory:
 class Replay:
     """Reference hashes from applying the journal's entries one by one to an empty store."""
 
-    def __init__(self, config: NodeConfig, journal: Journal) -> None:
+    def __init__(self, config: MemberConfig, journal: Journal) -> None:
         members = initial_members(config.initial_cluster, config.initial_cluster_token)
         self._machine = StateMachine(MemoryStore(StateMachine.TABLES))
         self._machine.bootstrap(members.values(), index=GENESIS[0], term=GENESIS[1])

@@ -219,7 +219,7 @@ class InstanceHistory:
     def observe(self, p: Process) -> None:
         """Patches a new process to record the time at which it proposes each batch."""
         self._canon.resume(p)
-        node: Any = p.node
+        node: Any = p.member
         if node is None or not hasattr(node, "kv"):
             return
         submit = node.kv.write_batch_async

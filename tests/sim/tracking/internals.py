@@ -26,7 +26,7 @@ from tests.support.memory_store import MemoryWriteTxn
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from kvstore.store.node.member import MemberCore
+    from kvstore.store.member.core import MemberCore
     from raft.log import RaftLog
     from raft.progress import Progress
     from raft.state import ReadQueue, State

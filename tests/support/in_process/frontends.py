@@ -90,7 +90,7 @@ async def http_frontends(
 ) -> AsyncIterator[Frontends]:
     """Starts the named members, or one by default.
 
-    `settings` are passed to `NodeConfig`, and `fields` to `ServerContext`.
+    `settings` are passed to `MemberConfig`, and `fields` to `ServerContext`.
     """
     async with (
         registry_cluster(
@@ -102,10 +102,10 @@ async def http_frontends(
 
         async def serve(name: str) -> None:
             registry = cluster.registries[name]
-            api = build_api(registry.node, registry.service, token_kinds.logins(logins))
+            api = build_api(registry.member, registry.service, token_kinds.logins(logins))
             context_fields = {"datacenter": "dc1", "host": "127.0.0.1", **fields}
             context = ServerContext(
-                registry.node,
+                registry.member,
                 registry.service,
                 InProcessCalls(api.table),
                 HttpAuthenticator(api.authenticator),

@@ -43,7 +43,7 @@ class MemberThread:
         instance = payment(
             int(number), ttl_s=3600, service=service, version=version, metadata=metadata
         )
-        self.thread.run(register(self.registry.node, instance))
+        self.thread.run(register(self.registry.member, instance))
 
     def connect(self, called: str, *proxies: Proxy) -> None:
         """Simulates proxies that are connected to the member and call the given service."""
@@ -61,13 +61,13 @@ class MemberThread:
 
 @contextmanager
 def member_thread(directory: Path, **settings: Any) -> Iterator[MemberThread]:
-    """Runs a member for the duration of the block. `settings` are passed to `NodeConfig`."""
+    """Runs a member for the duration of the block. `settings` are passed to `MemberConfig`."""
     thread = LoopThread()
     context = registry_cluster(directory, "a", **settings)
     cluster = thread.run(context.__aenter__())
     try:
         registry = cluster.registries["a"]
-        api = thread.call(build_api, registry.node, registry.service, token_kinds.logins())
+        api = thread.call(build_api, registry.member, registry.service, token_kinds.logins())
         limits = thread.call(QuotaService, registry.service, api)
         thread.call(limits.register)
         front = thread.call(transport, api.table)

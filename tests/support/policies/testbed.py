@@ -116,7 +116,7 @@ class Testbed:
                 listen, to = f"127.0.0.1:{own[name]}", f"127.0.0.1:{port}"
                 inbound[str(port)] = {"listen": listen, "to": to, "name": name}
             nodes[f"{at.namespace}/{at.service}"] = {"inbound": inbound, "version": "v1"}
-        self._member.thread.run(register(self._member.registry.node, *instances))
+        self._member.thread.run(register(self._member.registry.member, *instances))
         return nodes
 
     # ---- configuration -------------------------------------------------------------------------

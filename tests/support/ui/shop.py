@@ -24,7 +24,7 @@ from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.registry.registry import Registry
-from kvstore.store.node.host import OsHost
+from kvstore.store.member.host import OsHost
 from kvstore.store.statemachine import CommandKind
 
 __all__ = ("SERVICES", "WallClock", "open_shop", "wall_clock", "write_traffic_reports")
@@ -86,7 +86,11 @@ async def open_shop(registry: Registry, clock: WallClock) -> None:
         return InstanceName("default", id_.rpartition("-")[0], id_)
 
     async def check(id_: str, status: Status, output: str, text: str) -> None:
-        result = {"name": "ready", "output": output, "checked_at": rfc3339(registry.node.wall_ms())}
+        result = {
+            "name": "ready",
+            "output": output,
+            "checked_at": rfc3339(registry.member.wall_ms()),
+        }
         await service.check_result(named(id_), status, result, text)
 
     clock.minutes_ago = 400
@@ -146,4 +150,4 @@ async def write_traffic_reports(registry: Registry) -> None:
             key=report_key("default", caller, f"{caller}-1"),
             value=write_report(TrafficReport(10.0, some)).encode(),
         )
-        await registry.node.write_async(CommandKind.PUT, request.SerializeToString())
+        await registry.member.write_async(CommandKind.PUT, request.SerializeToString())

@@ -30,7 +30,7 @@ async def site(directory: Path, *names: str, **fields: Any) -> AsyncIterator[Fro
     def make(context: ServerContext) -> web.Application:
         frontend = WebUiMount(context)
         ui_frontends.append(frontend)
-        node = context.node
+        node = context.member
         checks = HealthChecks(node, node.status.metrics, 1.0)
         return make_app(
             node,

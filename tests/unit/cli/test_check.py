@@ -11,7 +11,7 @@ from click.testing import CliRunner, Result
 from kvstore.base.metrics import Metrics
 from kvstore.cli.main import cli
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.config import NodeConfig
+from kvstore.store.member.config import MemberConfig
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.storage.layout import Layout
 from tests.unit.server.single_member import lonely_node
@@ -22,7 +22,7 @@ def pristine(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The data directory of a member that wrote some keys and shut down cleanly."""
     directory = tmp_path_factory.mktemp("member") / "data"
     url = "http://127.0.0.1:2380"
-    config = NodeConfig(
+    config = MemberConfig(
         name="a",
         data_dir=directory,
         listen_peer_urls=(url,),

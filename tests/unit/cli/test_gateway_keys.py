@@ -158,9 +158,9 @@ def test_apply_from_a_file(
     assert lines(member, apply) == [each.format("") for each in created]
     same = ["plan metal unchanged", "plan own unchanged"]
     same += ["client gina unchanged", "client hugo unchanged"]
-    revision = member.registry.node.revision
+    revision = member.registry.member.revision
     assert lines(member, apply) == same
-    assert member.registry.node.revision == revision
+    assert member.registry.member.revision == revision
 
     # A key created by a command is not in the file, so it is revoked.
     lines(member, "gateway key rotate hugo")

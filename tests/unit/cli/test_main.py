@@ -36,7 +36,7 @@ def test_version_includes_the_protocol_version() -> None:
 
 def test_the_protocol_version_is_the_one_that_the_node_reports() -> None:
     from kvstore.base.versions import PROTOCOL_VERSION
-    from kvstore.store.node.maintenance.maintenance import CLUSTER_VERSION
+    from kvstore.store.member.maintenance.maintenance import CLUSTER_VERSION
 
     assert PROTOCOL_VERSION == CLUSTER_VERSION
 

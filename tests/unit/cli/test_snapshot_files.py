@@ -27,7 +27,7 @@ from kvstore.cli.main import cli
 from kvstore.store.backup import bbolt_format, buckets, unpacking
 from kvstore.store.backup.bbolt_writer import BoltWriter, in_memory
 from kvstore.store.backup.exporting import exported_buckets
-from kvstore.store.node.config import NodeConfig
+from kvstore.store.member.config import MemberConfig
 from kvstore.store.statemachine import StateMachine
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.kit import Bench
@@ -48,8 +48,8 @@ def backup() -> bytes:
 @pytest.fixture(autouse=True)
 def _small_wal_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     """Allocating a segment of the default size takes longer than the rest of a restore."""
-    config = partial(NodeConfig, wal_segment_bytes=1024**2)
-    monkeypatch.setattr("kvstore.store.node.data.restore.NodeConfig", config)
+    config = partial(MemberConfig, wal_segment_bytes=1024**2)
+    monkeypatch.setattr("kvstore.store.member.data.restore.MemberConfig", config)
 
 
 @pytest.fixture(autouse=True)

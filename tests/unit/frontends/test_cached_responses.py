@@ -283,7 +283,7 @@ class Changes:
 
     async def install_snapshot(self) -> None:
         """As with a snapshot, the catalog learns only that anything may have changed."""
-        applier = runtime_of(self._member.context.node).core.applier
+        applier = runtime_of(self._member.context.member).core.applier
         on_changes, applier.on_changes = applier.on_changes, lambda _: None
         await self.register()
         applier.on_changes = on_changes

@@ -51,7 +51,7 @@ async def test_a_denied_request_holds_no_key_while_it_waits(tmp_path, monkeypatc
         users = Users(opened)
         await users.add("guest", b"guest/")
         await users.enable()
-        name = follower.node.config.name
+        name = follower.member.config.name
         guest, owner = [Client(opened, name, await users.token(each)) for each in ("guest", "root")]
         assert (await owner.http(*requests[0])).status in (200, 204)
         run, waited = follower.service.writes.run, []

@@ -168,7 +168,7 @@ class Service:
     """The JSON API on its own node, with a client."""
 
     def __init__(self, node: LocalNode, frontend: EtcdJsonApi, table: Any, url: str) -> None:
-        self.node = node
+        self.member = node
         self.frontend = frontend
         self.table = table
         self.url = url
@@ -341,10 +341,10 @@ def test_watch_streams_lines_until_client_disconnects() -> None:
             await api.call_raw("kv/deleterange", {"key": b64("a")})
             (event,) = json.loads(await response.content.readline())["result"]["events"]
             assert (event["type"], event["prev_kv"]["value"]) == ("DELETE", b64("1"))
-            assert api.node.kv.watches.watchers == 1
+            assert api.member.kv.watches.watchers == 1
             response.close()
         await until_async(lambda: method.handled[Code.CANCELLED])
-        assert api.node.kv.watches.watchers == 0
+        assert api.member.kv.watches.watchers == 0
 
     served(test)
 

@@ -220,7 +220,7 @@ async def serving(directory: Path) -> AsyncIterator[Protocols]:
         await eureka_server.prepare()
         listener = socket.create_server(("127.0.0.1", 0))
         await eureka_server.start([listener])
-        context, node = inside[0], inside[0].node
+        context, node = inside[0], inside[0].member
         pages = WebUiMount(context)
         checks = HealthChecks(node, node.status.metrics, 1.0)
         site = HttpServer(make_app(node, node.status.metrics, checks, extra_routes=pages.handlers))

@@ -26,7 +26,7 @@ from kvstore.frontends.http.messages import LINE_BYTES_MAX
 from kvstore.frontends.http.replays import ADMITTED_UNSEEN, ReplayCache
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.server.http import _EarlyConnection
-from kvstore.store.node.users import MEMBER
+from kvstore.store.member.users import MEMBER
 from tests.fuzz.sockets import FakeSocket, settle
 from tests.support.event_loops import on_loop
 from tests.support.in_process.fast_path import Site, get, put, responses_in, serving_site

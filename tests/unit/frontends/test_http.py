@@ -20,7 +20,7 @@ from kvstore.errors import DISK_SPACE_LOW, DISK_STALLED, TIMEOUT, EtcdError
 from kvstore.frontends.http.app import make_app
 from kvstore.frontends.http.collectors import (
     HealthCollector,
-    NodeCollector,
+    MemberCollector,
     OsCollector,
     PortsCollector,
 )
@@ -144,7 +144,7 @@ def serve(
 
     async def run() -> None:
         metrics = Metrics()
-        readings = NodeCollector(node), HealthCollector(metrics), OsCollector(), PortsCollector()
+        readings = MemberCollector(node), HealthCollector(metrics), OsCollector(), PortsCollector()
         for collector in readings:
             metrics.registry.register(collector)
         checks = HealthChecks(node, metrics, timeout_s=0.05)

@@ -275,7 +275,7 @@ async def target() -> AsyncIterator[Service]:
     """Yields a fresh member, or the external server if one is configured."""
     if not EXTERNAL:
         async with service() as made:
-            await made.node.write_async(CommandKind.CLUSTER_VERSION, b"3.6.0")
+            await made.member.write_async(CommandKind.CLUSTER_VERSION, b"3.6.0")
             yield made
         return
     made = Service(None, None, None, f"http://{EXTERNAL}")  # type: ignore[arg-type]

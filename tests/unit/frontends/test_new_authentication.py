@@ -16,7 +16,7 @@ from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb import diagnostics_pb2, rpc_pb2
 from kvstore.security.secret_encryption import SecretCipher
 from kvstore.security.settings import LoginConfig
-from kvstore.store.node.users import AuthChange, AuthMethod, Principal
+from kvstore.store.member.users import AuthChange, AuthMethod, Principal
 from tests.support.event_loops import on_loop
 from tests.support.in_process.apis import build_api
 from tests.support.in_process.frontends import http_frontends
@@ -88,7 +88,7 @@ async def test_consul_catalog(tmp_path: Path, path: str) -> None:
 @on_loop
 async def test_zookeeper_sessions(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as (nodes, servers):
-        leader, follower = await nodes.leader(), servers[1]._node
+        leader, follower = await nodes.leader(), servers[1]._member
         await change(leader, AuthChange.USER_ADD, name="root")
         await change(leader, AuthChange.USER_GRANT_ROLE, user="root", role="root")
         await follower.linearize()

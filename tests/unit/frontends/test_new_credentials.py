@@ -25,7 +25,7 @@ from kvstore.frontends.http.server import PORT
 from kvstore.pb import registry_pb2, rpc_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.security.tokens import new_secret
-from kvstore.store.node.users import MEMBER, AuthChange
+from kvstore.store.member.users import MEMBER, AuthChange
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontend_users import Users
 from tests.support.in_process.frontends import Frontends, http_frontends
@@ -285,7 +285,7 @@ async def test_a_denied_upload_is_never_stored_in_part(tmp_path: Path, chunked: 
 @on_loop
 async def test_zookeeper(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as (nodes, servers):
-        leader, follower = await nodes.leader(), servers[1]._node
+        leader, follower = await nodes.leader(), servers[1]._member
         await change(leader, AuthChange.USER_ADD, name="root")
         await change(leader, AuthChange.USER_GRANT_ROLE, user="root", role="root")
         await leader.users.change(AuthChange.ENABLE, b"", None)

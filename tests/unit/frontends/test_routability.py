@@ -42,7 +42,7 @@ from tests.support.event_loops import in_real_time, on_loop
 from tests.unit.extensions.mesh.xds.client import Client as XdsClient
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.frontends.test_every_protocol import Protocols, serving
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 LIVE: dict[str, Any] = {}
 STALE = {"stale": True}
@@ -77,7 +77,7 @@ def address(position: int) -> str:
 async def store(frontends: Protocols, position: int, fields: dict[str, Any]) -> int:
     value = json.dumps({"address": address(position), "port": 8080, **fields})
     key = f"/kvstore/services/default/pay/{position}"
-    return await put(frontends.registry.node, key.encode(), value.encode())
+    return await put(frontends.registry.member, key.encode(), value.encode())
 
 
 @asynccontextmanager

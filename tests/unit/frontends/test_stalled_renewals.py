@@ -257,7 +257,7 @@ def long_stall_s(node, longest_ttl_s):
 
 def unexpired(registry):
     """Returns the leases that have not expired or missed a heartbeat, and have a short TTL."""
-    leases = registry.node.machine.leases
+    leases = registry.member.machine.leases
     entries = {each: registry.catalog.on_lease(each) for each in leases}
     return {
         lease
@@ -287,7 +287,7 @@ async def test_nothing_expires(
 ):
     async with cluster(tmp_path, make_app, members) as opened:
         leader = await opened.world.leader()
-        stalled = (await getattr(opened.world, role)()).node
+        stalled = (await getattr(opened.world, role)()).member
         token = ""
         if authenticated:
             users = Users(opened)
@@ -299,7 +299,7 @@ async def test_nothing_expires(
         leases = unexpired(leader)
         changes = Observer(leader, None)
 
-        await stall(stalled, leader.node, renewals, long_stall_s(stalled, longest_ttl_s))
+        await stall(stalled, leader.member, renewals, long_stall_s(stalled, longest_ttl_s))
 
         assert [delta.name.id for _, delta in changes.deltas if is_expired(delta.after)] == []
         assert unexpired(leader) == leases
@@ -314,14 +314,14 @@ async def test_nothing_of_an_acl_token_expires(tmp_path, longest_ttl_s):
     async with secured(tmp_path, "a", "b") as root:
         leader, stalled = (
             await root.opened.world.leader(),
-            (await root.opened.world.follower()).node,
+            (await root.opened.world.follower()).member,
         )
         token = await saved(root, "token", Policies=[{"Name": "global-management"}])
         client = Client(root.opened, stalled.config.name, token["SecretID"])
         renewals = [partial(each, client) for each in await consul_renewals(client)]
         await leader.catalog.catch_up()
         leases = unexpired(leader)
-        await stall(stalled, leader.node, renewals, long_stall_s(stalled, longest_ttl_s))
+        await stall(stalled, leader.member, renewals, long_stall_s(stalled, longest_ttl_s))
 
         assert unexpired(leader) == leases
 
@@ -333,7 +333,7 @@ async def test_nothing_of_an_acl_token_expires(tmp_path, longest_ttl_s):
 async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, longest_ttl_s, sender):
     """The owner dies during one more heartbeat, or another user keeps sending its heartbeats."""
     async with cluster(tmp_path, make_app) as opened:
-        leader, stalled = await opened.world.leader(), (await opened.world.follower()).node
+        leader, stalled = await opened.world.leader(), (await opened.world.follower()).member
         users = Users(opened)
         await users.add("guest", b"guest/")
         await users.enable()
@@ -353,7 +353,7 @@ async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, lon
 
         last_s = (stalled.cluster.timing.request_s if sender == "dead" else 0) + longest_ttl_s + 2
         senders = [partial(send, each) for each in renewals]
-        stalling = asyncio.create_task(stall(stalled, leader.node, senders, last_s + 0.1, 0.5))
+        stalling = asyncio.create_task(stall(stalled, leader.member, senders, last_s + 0.1, 0.5))
         await asyncio.sleep(last_s)
         assert leases
         assert unexpired(leader) == set()
@@ -364,7 +364,7 @@ async def test_a_stall_keeps_nothing_else_alive(tmp_path, make_app, prepare, lon
 async def test_a_new_instance_does_not_expire_before_its_response(tmp_path):
     async with cluster(tmp_path, make_native_app) as opened:
         leader, follower = await opened.world.leader(), await opened.world.follower()
-        client = Client(opened, follower.node.config.name, "")
+        client = Client(opened, follower.member.config.name, "")
         instance = {"name": {"service": "web", "id": "new"}, "address": "10.0.0.1:80", "ttl_s": 2}
         changes = Observer(leader, None)
         async with lagging(follower):
@@ -379,7 +379,7 @@ async def test_a_new_instance_does_not_expire_before_its_response(tmp_path):
 async def test_an_abandoned_registration_keeps_nothing_alive(tmp_path, is_new):
     async with cluster(tmp_path, make_native_app) as opened:
         leader, follower = await opened.world.leader(), await opened.world.follower()
-        client = Client(opened, follower.node.config.name, "")
+        client = Client(opened, follower.member.config.name, "")
 
         def register(name, **more):
             instance = {"name": {"service": name, "id": name}, "address": "10.0.0.1:80", "ttl_s": 2}
@@ -402,7 +402,7 @@ async def test_an_abandoned_registration_keeps_nothing_alive(tmp_path, is_new):
 @on_loop
 async def test_zookeeper_sessions_survive(tmp_path, position):
     async with serving(tmp_path, "a", "b", "c") as (_, servers):
-        server, leader = servers[position], servers[0].tree.node
+        server, leader = servers[position], servers[0].tree.member
         requests = zk.PING, zk.get_data("/"), zk.sync("/"), zk.set_data("/", b"x")
         clients = [await FakeClient(server).connect(4000) for _ in requests]
         dead = await FakeClient(server).connect(4000)
@@ -416,7 +416,7 @@ async def test_zookeeper_sessions_survive(tmp_path, position):
             else:
                 client.pipeline(requests[number])
 
-        await stall(server.tree.node, leader, [partial(send, n) for n in range(len(requests))], 6)
+        await stall(server.tree.member, leader, [partial(send, n) for n in range(len(requests))], 6)
         assert set(leader.machine.leases) >= {each.connected.session for each in clients}
         await until_async(lambda: dead.connected.session not in leader.machine.leases, timeout_s=4)
 
@@ -425,7 +425,7 @@ async def test_zookeeper_sessions_survive(tmp_path, position):
 @on_loop
 async def test_a_zookeeper_session_resumes_on_a_lagging_member(tmp_path, owner):
     async with serving(tmp_path, "a", "b", "c") as (_, (first, second, _)):
-        leader, behind = first.tree.node, second.tree.node
+        leader, behind = first.tree.member, second.tree.member
         client = await FakeClient(first).connect(4000)
         await behind.linearize()
         applier = runtime_of(behind).core.applier
@@ -444,7 +444,10 @@ async def test_a_zookeeper_session_resumes_on_a_lagging_member(tmp_path, owner):
 @on_loop
 async def test_a_stalled_follower_does_not_renew_for_an_unauthorized_client(tmp_path):
     async with cluster(tmp_path, consul.make_app) as opened:
-        leader, stalled = (await opened.world.leader()).node, (await opened.world.follower()).node
+        leader, stalled = (
+            (await opened.world.leader()).member,
+            (await opened.world.follower()).member,
+        )
         users = Users(opened)
         await users.add("guest", b"guest/")
         await users.enable()
@@ -462,7 +465,10 @@ async def test_a_stalled_follower_does_not_renew_for_an_unauthorized_client(tmp_
 async def test_a_pending_renewal_of_an_impossible_session_does_not_stop_the_leader(tmp_path):
     """The low 64 bits of a session ID are its lease, and these do not fit a signed lease ID."""
     async with cluster(tmp_path, consul.make_app) as opened:
-        leader, stalled = (await opened.world.leader()).node, (await opened.world.follower()).node
+        leader, stalled = (
+            (await opened.world.leader()).member,
+            (await opened.world.follower()).member,
+        )
         users = Users(opened)
         await users.add("guest", b"guest/")
         await users.enable()

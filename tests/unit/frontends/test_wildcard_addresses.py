@@ -12,7 +12,7 @@ from tests.unit.frontends.test_every_protocol import serving
 @on_loop
 async def test_no_http_api_stores_a_wildcard_address(tmp_path: Path) -> None:
     async with serving(tmp_path) as frontends:
-        revision = frontends.registry.node.revision
+        revision = frontends.registry.member.revision
         consul = frontends.consul.opened
         for address in ("0.0.0.0", "0:0:0:0:0:0:0:0"):
             service = {"Service": "db", "Address": address, "Port": 1}
@@ -30,4 +30,4 @@ async def test_no_http_api_stores_a_wildcard_address(tmp_path: Path) -> None:
             url = f"{frontends.web_url}/api/v1/services/db/instances"
             async with consul.session.post(url, json={"address": address, "port": 1}) as reply:
                 assert "wildcard" in await reply.text()
-        assert frontends.registry.node.revision == revision
+        assert frontends.registry.member.revision == revision

@@ -1,4 +1,4 @@
-"""An alias of `tests/unit/store/node`, for external scripts that import its helpers."""
+"""An alias of `tests/unit/store/member`, for external scripts that import its helpers."""
 
 from tests.unit.store import node
 

@@ -15,12 +15,12 @@ from kvstore.model.registration import after_register
 from kvstore.registry.catalog import Delta
 from kvstore.registry.lifecycle import deregistered
 from kvstore.registry.registry import Registry
-from kvstore.store.node.callbacks import awaited
-from kvstore.store.node.leases.calls import Renewal
-from kvstore.store.node.node import Node
+from kvstore.store.member.callbacks import awaited
+from kvstore.store.member.leases.calls import Renewal
+from kvstore.store.member.member import Member
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchFailure, BatchItem
 from tests.support.internals import runtime_of
-from tests.unit.store.node.nodes import Nodes, running
+from tests.unit.store.member.nodes import Nodes, running
 
 __all__ = ("PAYMENT", "Observer", "RegistryCluster", "registry_cluster")
 
@@ -71,11 +71,11 @@ class RegistryCluster:
 
     async def leader(self) -> Registry:
         node = await self.nodes.leader()
-        return next(each for each in self.registries.values() if each.node is node)
+        return next(each for each in self.registries.values() if each.member is node)
 
     async def follower(self) -> Registry:
         node = await self.nodes.leader()
-        return next(each for each in self.registries.values() if each.node is not node)
+        return next(each for each in self.registries.values() if each.member is not node)
 
 
 @asynccontextmanager
@@ -109,7 +109,7 @@ def payment(number: int, *, ttl_s: int = 1, grace_s: int = 1, **fields: Any) -> 
     )
 
 
-async def register(node: Node, *requested: Instance) -> list[int]:
+async def register(node: Member, *requested: Instance) -> list[int]:
     """Registers new instances and returns their leases."""
     items, leases = [], []
     for instance in requested:
@@ -133,7 +133,7 @@ async def register(node: Node, *requested: Instance) -> list[int]:
     return leases
 
 
-async def deregister(node: Node, name: InstanceName, text: str = "") -> None:
+async def deregister(node: Member, name: InstanceName, text: str = "") -> None:
     item = BatchItem(
         instance_key(name), ANY_REVISION, BatchAction.DELETE, reason=deregistered(text).line
     )
@@ -141,13 +141,13 @@ async def deregister(node: Node, name: InstanceName, text: str = "") -> None:
     assert response.outcomes[0].failure is BatchFailure.NONE
 
 
-async def beat(node: Node, leases: Sequence[int]) -> list[int]:
+async def beat(node: Member, leases: Sequence[int]) -> list[int]:
     """Sends one heartbeat for all leases and returns their TTLs."""
     return await awaited(lambda done: node.leases.renew(Renewal(leases, False), done))
 
 
 @asynccontextmanager
-async def beating(node: Node, leases: Sequence[int], every_s: float = 0.2) -> AsyncIterator[None]:
+async def beating(node: Member, leases: Sequence[int], every_s: float = 0.2) -> AsyncIterator[None]:
     """Sends heartbeats in the background."""
 
     async def go_on() -> None:
@@ -167,7 +167,7 @@ async def beating(node: Node, leases: Sequence[int], every_s: float = 0.2) -> As
 async def lagging(registry: Registry) -> AsyncIterator[None]:
     """Stops a member from applying entries, until a moment after the block."""
     await registry.catalog.catch_up()
-    applier = runtime_of(registry.node).core.applier
+    applier = runtime_of(registry.member).core.applier
     applier.pause()
     yield
     asyncio.get_running_loop().call_later(0.2, applier.replace, applier.machine)

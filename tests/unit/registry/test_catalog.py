@@ -25,7 +25,7 @@ from kvstore.registry import limits
 from kvstore.registry.catalog import _read_everything
 from kvstore.registry.lookups import summarize
 from kvstore.registry.registry import Registry
-from kvstore.store.node.member import MemberCore
+from kvstore.store.member.core import MemberCore
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem, CommandKind
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
@@ -37,7 +37,7 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
-from tests.unit.store.node.nodes import forget_logs, grant, put
+from tests.unit.store.member.nodes import forget_logs, grant, put
 
 ONE = b"/kvstore/services/default/payment/one"
 VALUE = b'{"address":"10.0.0.1","port":80}'
@@ -47,11 +47,11 @@ VALUE = b'{"address":"10.0.0.1","port":80}'
 async def test_change_is_in_catalog_before_write_returns(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         for registry in cluster.registries.values():
-            revision = await put(registry.node, ONE, b'{"address":"h","port":%d}' % 80)
+            revision = await put(registry.member, ONE, b'{"address":"h","port":%d}' % 80)
             entry = registry.catalog.entry(InstanceName(*PAYMENT, "one"))
             assert entry is not None
             assert registry.catalog.revision >= revision
-            await deregister(registry.node, entry.name)
+            await deregister(registry.member, entry.name)
             assert registry.catalog.entry(entry.name) is None
 
 
@@ -65,7 +65,7 @@ async def test_closed_subscriptions_leave_no_state(tmp_path: Path) -> None:
         first = Observer(registry)
         for _ in range(2):
             first.subscription.close()
-        await put(registry.node, ONE, VALUE)
+        await put(registry.member, ONE, VALUE)
         assert (seen.wakes, first.wakes) == (1, 0)
         assert list(registry.catalog._by_service) == [PAYMENT]
 
@@ -74,7 +74,7 @@ async def test_closed_subscriptions_leave_no_state(tmp_path: Path) -> None:
 async def test_only_real_changes_advance_revision_and_notify(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        catalog, node = registry.catalog, registry.node
+        catalog, node = registry.catalog, registry.member
         seen, all_seen = Observer(registry), Observer(registry, None)
         first = await put(node, ONE, VALUE)
         assert catalog.service_revision(PAYMENT) == first
@@ -100,13 +100,13 @@ async def test_only_real_changes_advance_revision_and_notify(tmp_path: Path) -> 
 async def test_service_revision_does_not_decrease_when_emptied(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        await put(registry.node, ONE, VALUE)
-        await deregister(registry.node, InstanceName(*PAYMENT, "one"))
-        removed = registry.node.revision
+        await put(registry.member, ONE, VALUE)
+        await deregister(registry.member, InstanceName(*PAYMENT, "one"))
+        removed = registry.member.revision
         assert registry.catalog.service_revision(PAYMENT) == removed
         assert PAYMENT not in registry.catalog.services
-        await put(registry.node, b"x")
-        back = await put(registry.node, ONE, VALUE)
+        await put(registry.member, b"x")
+        back = await put(registry.member, ONE, VALUE)
         assert registry.catalog.service_revision(PAYMENT) == back
 
 
@@ -119,7 +119,7 @@ async def revisions(registry: Registry) -> dict[ServiceName, int]:
 async def test_listed_revisions_survive_restart(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node = registry.node
+        node = registry.member
         await register(node, payment(1, ttl_s=60))
         newest = node.revision
         other = b"/kvstore/services/default/other/x"
@@ -138,7 +138,7 @@ async def test_invalid_values_and_keys_are_reported(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         catalog = registry.catalog
-        await put(registry.node, ONE, b"not JSON")
+        await put(registry.member, ONE, b"not JSON")
         entry = catalog.entry(InstanceName(*PAYMENT, "one"))
         assert entry is not None
         assert entry.instance is None
@@ -147,13 +147,13 @@ async def test_invalid_values_and_keys_are_reported(tmp_path: Path) -> None:
         assert service is not None
         assert list(service.instances()) == []
         stray = b"/kvstore/services/Payment"
-        await put(registry.node, stray, VALUE)
+        await put(registry.member, stray, VALUE)
         assert list(catalog.invalid_keys) == [stray]
-        await put(registry.node, settings_key(PAYMENT), b'{"guard":7}')
+        await put(registry.member, settings_key(PAYMENT), b'{"guard":7}')
         assert settings_key(PAYMENT) in catalog.invalid_keys
-        await put(registry.node, settings_key(PAYMENT), b'{"guard":{"percent":50}}')
+        await put(registry.member, settings_key(PAYMENT), b'{"guard":{"percent":50}}')
         assert catalog.settings(PAYMENT).percent == 50
-        await registry.node.kv.write_batch_async(
+        await registry.member.kv.write_batch_async(
             [
                 BatchItem(key, ANY_REVISION, BatchAction.DELETE)
                 for key in (stray, settings_key(PAYMENT))
@@ -168,9 +168,11 @@ async def test_sidecar_addresses(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         key = address_key(PAYMENT)
-        await put(registry.node, key, b"127.83.12.1")
+        await put(registry.member, key, b"127.83.12.1")
         assert registry.catalog.table(ADDRESSES_PREFIX).by_name == {PAYMENT: (key, b"127.83.12.1")}
-        await registry.node.kv.write_batch_async([BatchItem(key, ANY_REVISION, BatchAction.DELETE)])
+        await registry.member.kv.write_batch_async(
+            [BatchItem(key, ANY_REVISION, BatchAction.DELETE)]
+        )
         assert not registry.catalog.table(ADDRESSES_PREFIX).by_name
 
 
@@ -178,7 +180,7 @@ async def test_sidecar_addresses(tmp_path: Path) -> None:
 async def test_table_subscribers_see_only_their_keys(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        catalog, node = registry.catalog, registry.node
+        catalog, node = registry.catalog, registry.member
         plan, stray = GATEWAY_PREFIX + b"plans/gold", ADDRESSES_PREFIX + b"no-service"
         seen: list[object] = []
 
@@ -210,17 +212,17 @@ async def test_table_subscribers_see_only_their_keys(tmp_path: Path) -> None:
 async def test_new_catalog_loads_existing_state(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        await register(registry.node, *(payment(n, ttl_s=60) for n in range(25)))
-        await put(registry.node, namespace_key("team"), b"{}")
-        await put(registry.node, GATEWAY_PREFIX + b"plans/gold", b"{}")
+        await register(registry.member, *(payment(n, ttl_s=60) for n in range(25)))
+        await put(registry.member, namespace_key("team"), b"{}")
+        await put(registry.member, GATEWAY_PREFIX + b"plans/gold", b"{}")
         for day in range(10):
-            await put(registry.node, USAGE_PREFIX + b"2026-01-0%d/alice" % day, b"{}")
+            await put(registry.member, USAGE_PREFIX + b"2026-01-0%d/alice" % day, b"{}")
         with patch("kvstore.registry.catalog.REBUILD_SLICE_INSTANCES", 4):
             late = await cluster.add("a")
         assert list(late.catalog.table(GATEWAY_PREFIX).by_key) == [GATEWAY_PREFIX + b"plans/gold"]
         assert late.catalog.instances == 25
         assert late.catalog.has_namespace("team")
-        assert late.catalog.service_revision(PAYMENT) <= late.node.revision
+        assert late.catalog.service_revision(PAYMENT) <= late.member.revision
 
 
 @pytest.mark.patches
@@ -228,7 +230,7 @@ async def test_new_catalog_loads_existing_state(tmp_path: Path) -> None:
 async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, seen = registry.node, Observer(registry)
+        node, seen = registry.member, Observer(registry)
         await register(node, *(payment(n, ttl_s=60) for n in range(30)))
         with (
             patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 10),
@@ -258,7 +260,7 @@ async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> N
 async def test_large_commits_do_not_restart_a_reload(tmp_path: Path, compacts: bool) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        catalog, node = registry.catalog, registry.node
+        catalog, node = registry.catalog, registry.member
         await register(node, *(payment(n, ttl_s=60) for n in range(30)))
         await node.linearize()
         with (
@@ -287,18 +289,18 @@ async def test_large_commits_do_not_restart_a_reload(tmp_path: Path, compacts: b
 async def test_catalog_reflects_installed_snapshot(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as made:
         behind = await made.follower()
-        name = behind.node.config.name
+        name = behind.member.config.name
         await behind.stop()
-        await behind.node.stop()
+        await behind.member.stop()
         leader = await made.leader()
-        await register(leader.node, *(payment(n, ttl_s=60) for n in range(5)))
-        await forget_logs(leader.node)
+        await register(leader.member, *(payment(n, ttl_s=60) for n in range(5)))
+        await forget_logs(leader.member)
         cluster = made.nodes.urls("a", "b", "c")
         await made.nodes.start(name, cluster)
         back = await made.add(name)
         await until_async(lambda: back.catalog.instances == 5)
         assert made.nodes.network.snapshots == 1
-        assert back.node.machine.clock_ms == leader.node.machine.clock_ms
+        assert back.member.machine.clock_ms == leader.member.machine.clock_ms
         assert await revisions(back) == await revisions(leader)
 
 
@@ -306,7 +308,7 @@ async def test_catalog_reflects_installed_snapshot(tmp_path: Path) -> None:
 async def test_revision_does_not_decrease_during_reload(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        catalog, node = registry.catalog, registry.node
+        catalog, node = registry.catalog, registry.member
         for number in (1, 2):
             await register(node, payment(number, ttl_s=20))
             await put(node, b"other", b"%d" % number)
@@ -325,26 +327,26 @@ async def test_revision_does_not_decrease_during_reload(tmp_path: Path) -> None:
 async def test_catalog_serves_reads_without_quorum(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         left = await cluster.leader()
-        await register(left.node, payment(1, ttl_s=1, grace_s=1))
+        await register(left.member, payment(1, ttl_s=1, grace_s=1))
         for registry in list(cluster.registries.values()):
             if registry is not left:
                 await registry.stop()
-                await registry.node.stop()
-        await until_async(lambda: not left.node.leader_id)
+                await registry.member.stop()
+        await until_async(lambda: not left.member.leader_id)
         await asyncio.sleep(2.5)
         entry = left.catalog.entry(InstanceName(*PAYMENT, "payment-1"))
         assert entry is not None
         assert entry.instance is not None
         assert entry.instance.status is Status.UP
         with pytest.raises(EtcdError):
-            await grant(left.node, 5)
+            await grant(left.member, 5)
 
 
 @on_loop
 async def test_subscribers_receive_removal_reason(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, seen = registry.node, Observer(registry)
+        node, seen = registry.member, Observer(registry)
         leases = await register(node, *(payment(n, ttl_s=60) for n in range(3)))
         revoke = rpc_pb2.LeaseRevokeRequest(ID=leases[0])
         await node.write_async(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
@@ -388,7 +390,7 @@ async def test_new_member_is_not_ready_until_caught_up(
 async def test_service_list_rebuilds_only_what_was_written(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        catalog, node = registry.catalog, registry.node
+        catalog, node = registry.catalog, registry.member
         for name in (b"team/pay", b"default/paz", b"default/payment", b"default/pa"):
             await put(node, b"/kvstore/services/%b/one" % name, VALUE)
         before = await summarize(catalog, "", "pay")
@@ -407,7 +409,7 @@ async def test_service_list_rebuilds_only_what_was_written(tmp_path: Path) -> No
 async def test_service_list_is_of_one_revision(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        catalog, node, many = registry.catalog, registry.node, limits.READING_SLICE_INSTANCES
+        catalog, node, many = registry.catalog, registry.member, limits.READING_SLICE_INSTANCES
         await register(node, *(payment(each, ttl_s=600) for each in range(many)))
         await put(node, b"/kvstore/services/default/x/one", VALUE)
         await put(node, b"/kvstore/services/default/y/one", VALUE)

@@ -14,14 +14,14 @@ from kvstore.model.instances import decode
 from kvstore.registry.changes import WriteBatcher
 from kvstore.registry.limits import BATCH_WAIT_S
 from kvstore.registry.service import RegistryService
-from kvstore.store.node.callbacks import Done
-from kvstore.store.node.node import Node
-from kvstore.store.node.results import BatchResult
+from kvstore.store.member.callbacks import Done
+from kvstore.store.member.member import Member
+from kvstore.store.member.results import BatchResult
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem, BatchOutcome
 from tests.support.event_loops import on_loop
 from tests.support.sizes import nightly
 from tests.unit.registry.cluster import Observer, payment, registry_cluster
-from tests.unit.store.node.nodes import get, put
+from tests.unit.store.member.nodes import get, put
 
 
 def item(key: bytes, value: bytes = b"v", expected: int = ABSENT) -> BatchItem:
@@ -73,7 +73,7 @@ class ManualNode:
 @on_loop
 async def test_changes_queued_behind_in_flight_entry_are_batched() -> None:
     node = ManualNode()
-    batcher = WriteBatcher(cast("Node", node))
+    batcher = WriteBatcher(cast("Member", node))
     tasks = []
     for key in (b"a", b"b", b"c"):
         tasks.append(asyncio.create_task(batcher.submit(item(key))))
@@ -95,7 +95,7 @@ async def test_changes_queued_behind_in_flight_entry_are_batched() -> None:
 @on_loop
 async def test_failed_change_does_not_affect_its_batch(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
-        node = cluster.registries["a"].node
+        node = cluster.registries["a"].member
         there = await put(node, b"there")
         batcher = WriteBatcher(node)
         changes = [item(b"one"), item(b"there"), item(b"two"), item(b"two"), item(b"x", b"", there)]
@@ -109,7 +109,7 @@ async def test_failed_change_does_not_affect_its_batch(tmp_path: Path) -> None:
 @on_loop
 async def test_oversized_or_over_quota_change_fails_alone(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", max_request_bytes=4_000) as cluster:
-        node = cluster.registries["a"].node
+        node = cluster.registries["a"].member
         batcher = WriteBatcher(node)
         keys = [b"key-%d" % number for number in range(10)]
         changes = [item(key, b"v" * 1_000) for key in keys]
@@ -120,7 +120,7 @@ async def test_oversized_or_over_quota_change_fails_alone(tmp_path: Path) -> Non
         for key in keys:
             assert (await get(node, key)).count == 1
     async with registry_cluster(tmp_path / "full", "b", quota_bytes=1) as cluster:
-        node = cluster.registries["b"].node
+        node = cluster.registries["b"].member
         removed = BatchItem(b"nothing", ABSENT, BatchAction.DELETE)
         answers = await asyncio.gather(
             *map(WriteBatcher(node).submit, [item(b"one"), removed]), return_exceptions=True

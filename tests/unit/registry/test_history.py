@@ -15,7 +15,7 @@ from kvstore.model.instances import Status, encode
 from kvstore.model.names import InstanceName, ServiceName, instance_key, service_prefix
 from kvstore.pb import rpc_pb2
 from kvstore.registry.history import History, PastService, _bucket
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 from kvstore.store.statemachine import CommandKind, StateView
 from tests.support.event_loops import on_loop
 from tests.support.sizes import nightly
@@ -29,7 +29,7 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 
 def statuses(past: PastService) -> dict[str, Status | None]:
@@ -39,7 +39,7 @@ def statuses(past: PastService) -> dict[str, Status | None]:
     }
 
 
-async def compact(node: Node) -> None:
+async def compact(node: Member) -> None:
     request = rpc_pb2.CompactionRequest(revision=node.revision)
     await node.write_async(CommandKind.COMPACT, request.SerializeToString())
     await until_async(lambda: node.machine.swept)
@@ -49,7 +49,7 @@ async def compact(node: Node) -> None:
 async def test_past_states_before_and_after_compaction(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, history, seen = registry.node, registry.history, Observer(registry)
+        node, history, seen = registry.member, registry.history, Observer(registry)
         marks: dict[str, int] = {}
         [lease, _] = await register(node, payment(1, grace_s=60), payment(2, ttl_s=60))
         marks["registered"] = node.revision
@@ -98,8 +98,8 @@ async def test_event_filters_and_limits(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         history = registry.history
-        await register(registry.node, *(payment(n, ttl_s=60) for n in range(3)))
-        await register(registry.node, payment(1, ttl_s=60, service="other"))
+        await register(registry.member, *(payment(n, ttl_s=60) for n in range(3)))
+        await register(registry.member, payment(1, ttl_s=60, service="other"))
         everything = await history.since(None)
         assert [what.name.id for what in everything] == [
             "payment-0",
@@ -119,7 +119,7 @@ async def test_event_filters_and_limits(tmp_path: Path) -> None:
 async def test_query_before_retained_history_reports_its_start(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, history = registry.node, registry.history
+        node, history = registry.member, registry.history
         await put(node, b"first")
         await register(node, payment(1, ttl_s=60))
         begun = (await history.since(None))[0]
@@ -145,7 +145,7 @@ async def test_query_before_retained_history_reports_its_start(tmp_path: Path) -
 async def test_past_state_when_early_records_are_trimmed(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, history = registry.node, registry.history
+        node, history = registry.member, registry.history
         await register(node, *(payment(n, ttl_s=60) for n in (1, 2, 3, 4)))
         node.machine.config = replace(node.machine.config, journal_max_records=3)
         for number, service in ((1, PAYMENT.service), (2, PAYMENT.service), (1, "other")):
@@ -176,7 +176,7 @@ async def test_past_state_when_early_records_are_trimmed(tmp_path: Path) -> None
 async def test_unrecoverable_state_is_reported_as_unknown(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, history = registry.node, registry.history
+        node, history = registry.member, registry.history
         await register(node, payment(1, ttl_s=60), payment(2, ttl_s=60))
         node.machine.config = replace(node.machine.config, journal_max_records=3)
         await deregister(node, InstanceName(*PAYMENT, "payment-2"))
@@ -204,7 +204,7 @@ async def test_the_index_finds_what_a_scan_finds(rounds: int, tmp_path, monkeypa
     names = [InstanceName("default", f"s{n // 2}", f"i{n}") for n in range(24)]
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, history = registry.node, registry.history
+        node, history = registry.member, registry.history
 
         async def compare(name, **query):
             scanned = await history.since(None, **query)
@@ -248,7 +248,7 @@ class CountingView:
             yield record
 
 
-async def put_instances(node: Node, service: ServiceName, count: int) -> None:
+async def put_instances(node: Member, service: ServiceName, count: int) -> None:
     keys = [instance_key(InstanceName(*service, f"i{n}")) for n in range(count)]
     await asyncio.gather(*(put(node, key, b"") for key in keys))
 
@@ -261,7 +261,7 @@ async def test_the_index_shrinks_with_a_pruned_journal(tmp_path, monkeypatch):
     rng = random.Random(1)
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, history = registry.node, registry.history
+        node, history = registry.member, registry.history
         node.machine.config = replace(node.machine.config, journal_max_records=10)
         for step in range(60):
             await put_instances(node, rng.choice(services), rng.choice((1, 3, 6, 15)))
@@ -280,7 +280,7 @@ async def test_an_indexed_query_skips_the_records_of_other_services(tmp_path):
     bucket = _bucket(service_prefix(PAYMENT))
     busy = next(each for each in others if _bucket(service_prefix(each)) != bucket)
     async with registry_cluster(tmp_path, "a") as cluster:
-        node, visited = (await cluster.leader()).node, []
+        node, visited = (await cluster.leader()).member, []
 
         def read_async(reading, **options):
             return node.kv.read_async(lambda view: reading(CountingView(view, visited)), **options)

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from kvstore.errors import TIMEOUT, EtcdError
-from kvstore.store.node.maintenance.features import FeatureNegotiator
+from kvstore.store.member.maintenance.feature_negotiator import FeatureNegotiator
 from kvstore.store.statemachine.features import CLOCK_CORRECTION
 from tests.support.event_loops import on_loop
 from tests.unit.registry.cluster import PAYMENT, payment, registry_cluster
@@ -22,7 +22,7 @@ def now_ms():
 
 
 def set_clock(registry, ahead_ms=0):
-    registry.node.wall_ms = lambda: now_ms() + ahead_ms
+    registry.member.wall_ms = lambda: now_ms() + ahead_ms
 
 
 async def add(registry, number):
@@ -59,9 +59,9 @@ async def test_history_is_right_before_and_after_a_wrong_clock(tmp_path, ahead_m
                 assert await count_at(registry, now_ms()) == number + 1
             times[await add(registry, number + 1)] = number + 2
             assert await error_ms(registry) < 2_000
-        age_ms = registry.node.machine._state.journal.age_ms
+        age_ms = registry.member.machine._state.journal.age_ms
         await asyncio.sleep(11)
-        assert 10_000 <= registry.node.machine._state.journal.age_ms - age_ms <= 13_000
+        assert 10_000 <= registry.member.machine._state.journal.age_ms - age_ms <= 13_000
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         set_clock(registry)
@@ -77,12 +77,12 @@ async def test_one_wrong_clock_of_three_does_not_move_log_time(tmp_path):
         await add(leader, 0)
         set_clock(leader, -YEAR_MS)
         await add(leader, 1)
-        assert CLOCK_CORRECTION not in leader.node.machine.features
+        assert CLOCK_CORRECTION not in leader.member.machine.features
 
         set_clock(leader)
         set_clock(follower, YEAR_MS)
         await add(follower, 2)
-        assert abs(leader.node.machine.clock_ms - now_ms()) < 2_000
+        assert abs(leader.member.machine.clock_ms - now_ms()) < 2_000
         await add(follower, 3)
         assert await error_ms(leader) < 12_000
         set_clock(follower)
@@ -119,7 +119,7 @@ async def test_one_clock_of_two_that_is_behind_does_not_move_log_time(tmp_path, 
         await asyncio.sleep(12)
         await add(right, 1)
         assert await error_ms(right) < 12_000
-        assert CLOCK_CORRECTION not in right.node.machine.features
+        assert CLOCK_CORRECTION not in right.member.machine.features
 
 
 @pytest.mark.patches
@@ -129,7 +129,7 @@ async def test_query_fails_while_log_time_cannot_be_corrected(tmp_path, monkeypa
     monkeypatch.setattr(FeatureNegotiator, "demand", AsyncMock(side_effect=TIMEOUT))
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader, follower = await cluster.leader(), await cluster.follower()
-        cluster.nodes.network.isolate(follower.node.member_id)
+        cluster.nodes.network.isolate(follower.member.member_id)
         set_clock(leader)
         await add(leader, 0)
         set_clock(leader, YEAR_MS)

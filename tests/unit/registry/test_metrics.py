@@ -15,7 +15,7 @@ from kvstore.registry.metrics import CatalogCollector
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import deregister, payment, register, registry_cluster
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 
 def gauge(collector: CatalogCollector, name: str) -> float:
@@ -29,7 +29,7 @@ async def test_a_crashed_service_is_counted_after_the_catalog_drops_it(
 ) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, collector = registry.node, CatalogCollector(registry.catalog)
+        node, collector = registry.member, CatalogCollector(registry.catalog)
         await register(node, payment(1), payment(2, service="order"))
         assert (gauge(collector, "services"), gauge(collector, "services_unavailable")) == (2, 0)
         await until_async(lambda: gauge(collector, "services_unavailable") == 2)
@@ -65,7 +65,7 @@ async def test_scrapes_share_the_parsing_of_a_large_catalog(
     monkeypatch.setattr(metrics, "SCRAPE_PARSES_MAX", 2)
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, collector = registry.node, CatalogCollector(registry.catalog)
+        node, collector = registry.member, CatalogCollector(registry.catalog)
         down = payment(1, ttl_s=600, reported=Status.DOWN)
         await register(node, down, payment(2, ttl_s=600))
         assert gauge(collector, "services_unavailable") == 0

@@ -18,7 +18,7 @@ from tests.support.event_loops import on_loop
 from tests.unit.registry.cluster import PAYMENT, RegistryCluster, registry_cluster
 from tests.unit.registry.test_history import compact
 from tests.unit.registry.watch.test_watching import batch, events, single, slow
-from tests.unit.store.node.data.test_incarnations import save, start_restored
+from tests.unit.store.member.data.test_incarnations import save, start_restored
 
 pytestmark = pytest.mark.integration
 
@@ -48,7 +48,7 @@ async def restored(directory: Path) -> AsyncIterator[Restored]:
         former = single(cluster)
         await former.register(slow(1))
         saved = (await former.register(slow(2, reported=Status.DOWN))).entry.revision
-        backup = await save(former.node, directory / "backup")
+        backup = await save(former.member, directory / "backup")
         await former.register(slow(3))
         lost = (await former.register(slow(4))).entry.revision
         yield Restored(cluster, await restore(cluster, backup), saved, lost)
@@ -60,12 +60,12 @@ async def test_history_rejects_lost_revisions_and_has_the_others(
     tmp_path: Path, later: str
 ) -> None:
     async with restored(tmp_path) as (cluster, service, saved, lost):
-        restored_ms = service.node.wall_ms()
+        restored_ms = service.member.wall_ms()
         newest = (await service.register(slow(5))).entry.revision
         if later != "nothing":
-            await compact(service.node)
+            await compact(service.member)
         if later.endswith("restore"):
-            service = await restore(cluster, await save(service.node, tmp_path / "second"))
+            service = await restore(cluster, await save(service.member, tmp_path / "second"))
         history = service.history
         for query in (
             lambda: history.at(PAYMENT, revision=saved + 1),
@@ -102,7 +102,7 @@ async def test_watch_that_resumes_at_a_lost_revision_learns_what_is_gone(
         await service.register(slow(4))
         await service.deregister(name(4))
         if compacted:
-            await compact(service.node)
+            await compact(service.member)
         message = await batch(
             await service.watching.subscribe(PAYMENT, HEALTHY, after_revision=lost)
         )

@@ -21,7 +21,7 @@ from kvstore.store.statemachine.command import CommandKind
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import PAYMENT, Observer, payment, registry_cluster
-from tests.unit.store.node.nodes import get, grant, keep_alive, put
+from tests.unit.store.member.nodes import get, grant, keep_alive, put
 
 ONE = InstanceName(*PAYMENT, "payment-1")
 
@@ -55,7 +55,7 @@ async def test_registration_is_idempotent_and_updates_reuse_the_lease(tmp_path: 
         assert other.entry.lease != first.entry.lease
         assert await service.heartbeat_async([first.entry.lease, other.entry.lease]) == [0, 20]
         # The returned entry matches the stored one.
-        (kv,) = (await get(service.node, instance_key(ONE))).kvs
+        (kv,) = (await get(service.member, instance_key(ONE))).kvs
         assert kv.mod_revision == other.entry.revision
         assert (kv.value, kv.lease) == (other.entry.value, other.entry.lease)
         assert decode(kv.value, ONE).version == "2"
@@ -72,7 +72,7 @@ async def test_heartbeats_do_not_renew_another_process_with_the_same_id(tmp_path
         )
         next_port = slow()._replace(address="10.0.9.9", ports={"http": 8081})
         assert (await service.register(next_port)).entry.lease != other.lease
-        assert len(service.node.leases.ids()) == 1
+        assert len(service.member.leases.ids()) == 1
 
 
 @on_loop
@@ -120,7 +120,7 @@ async def test_persistent_instance_needs_no_heartbeats(tmp_path: Path) -> None:
             0,
             False,
         )
-        assert service.node.leases.ids() == [], "its former lease must be revoked"
+        assert service.member.leases.ids() == [], "its former lease must be revoked"
         assert observer.wakes == 1, "no subscriber may see it missing"
         again = await service.register(slow(), persistent=True)
         assert (again.created, again.entry.revision) == (False, persistent.revision)
@@ -165,18 +165,18 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
 async def test_invalid_input_is_rejected_and_stores_nothing(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
-        before = service.node.revision
+        before = service.member.revision
         for what, (fields, message) in BAD.items():
             with pytest.raises(ValidationError, match=message):
                 await service.register(slow()._replace(**fields))
-            assert service.node.revision == before, what
+            assert service.member.revision == before, what
         with pytest.raises(EtcdError, match="there is no namespace 'nowhere'") as raised:
             await service.register(slow()._replace(namespace="nowhere"))
         assert raised.value.code is Code.NOT_FOUND
         with pytest.raises(ValidationError, match="limit 512"):
             await service.deregister(ONE, "x" * 513)
-        assert service.node.revision == before
-        assert service.node.leases.ids() == []
+        assert service.member.revision == before
+        assert service.member.leases.ids() == []
 
 
 @on_loop
@@ -202,14 +202,14 @@ async def test_heartbeats_return_ttls_and_ignore_other_leases(
         service = cluster.registries["a"].service
         one = (await service.register(slow())).entry
         two = (await service.register(slow(2))).entry
-        foreign = await grant(service.node, 60)
+        foreign = await grant(service.member, 60)
         unknown = InstanceName(*PAYMENT, "missing")
-        revision = service.node.revision
+        revision = service.member.revision
         ttls = await service.heartbeat_async([one.lease, foreign, 77, two.lease], [ONE, unknown])
         assert ttls == [20, 0, 0, 20, 20, 0]
         assert await service.heartbeat_async([], []) == []
-        assert service.node.revision == revision
-        assert await keep_alive(service.node, foreign) == 60
+        assert service.member.revision == revision
+        assert await keep_alive(service.member, foreign) == 60
         await service.deregister(ONE)
         assert await service.heartbeat_async([one.lease, two.lease], [ONE]) == [0, 20, 0]
 
@@ -275,9 +275,9 @@ async def test_worst_check_result_determines_status(tmp_path: Path) -> None:
         }
         well = await found("disk", Status.UP)
         assert (well.status, well.reason.code) == (Status.DEGRADED, "check_failed")
-        revision = service.node.revision
+        revision = service.member.revision
         await found("disk", Status.UP)
-        assert service.node.revision == revision, "new output alone must not be written"
+        assert service.member.revision == revision, "new output alone must not be written"
         await service.report(ONE, Status.DRAINING)
         assert (await found("http", Status.UP)).status is Status.DRAINING
         with pytest.raises(ValidationError, match="invalid check status"):
@@ -295,7 +295,7 @@ async def test_deregistration_returns_the_removed_entry(tmp_path: Path) -> None:
         assert removed.last is not None
         assert (removed.last.value, removed.acknowledged) == (entry.value, None)
         assert (await service.deregister(ONE)).last is None
-        assert service.node.leases.ids() == []
+        assert service.member.leases.ids() == []
         (*_, last) = await service.history.since(ONE)
         assert (last.event, last.reason) == ("deregistered", ("deregistered", "moved"))
 
@@ -336,15 +336,15 @@ async def test_lists_namespaces_settings_and_invalid_keys(tmp_path: Path) -> Non
         await service.register(slow(1, tags=("x",), version="1"))
         await service.register(slow(2, reported=Status.DEGRADED))
         await service.register(slow()._replace(namespace="team"))
-        await put(service.node, b"/kvstore/services/default/payment/odd", b"not JSON")
-        await put(service.node, b"/kvstore/services/default/payment/too/deep", b"{}")
+        await put(service.member, b"/kvstore/services/default/payment/odd", b"not JSON")
+        await put(service.member, b"/kvstore/services/default/payment/too/deep", b"{}")
         (summary,) = await service.services("default", "pay")
         assert (summary.instances, summary.routable) == (2, 2)
         assert summary.by_status == {"UP": 1, "DEGRADED": 1}
         assert (summary.tags, summary.versions) == (["x"], ["1"])
         assert [each.name.namespace for each in await service.services()] == ["default", "team"]
         # A service may have the same name as another namespace.
-        await put(service.node, b"/kvstore/services/default/team/odd/key", b"{}")
+        await put(service.member, b"/kvstore/services/default/team/odd/key", b"{}")
         assert (len(service.invalid_keys()), service.invalid_keys("team")) == (2, {})
         assert len(service.invalid_keys("default")) == 2
         response = await service.instances(PAYMENT)
@@ -379,12 +379,12 @@ async def test_ending_self_preservation_updates_its_record(tmp_path: Path) -> No
         await registry._expiry.stop()
         assert await service.end_self_preservation(PAYMENT, confirm=True) == 0
         note = {"silent": 4, "of": 5, "state": "holding"}
-        await put(service.node, self_preservation_key(PAYMENT), json.dumps(note).encode())
+        await put(service.member, self_preservation_key(PAYMENT), json.dumps(note).encode())
         assert await service.end_self_preservation(PAYMENT, confirm=True) == 4
-        (kv,) = (await get(service.node, self_preservation_key(PAYMENT))).kvs
+        (kv,) = (await get(service.member, self_preservation_key(PAYMENT))).kvs
         assert json.loads(kv.value) == {**note, "state": "confirmed"}
         assert await service.end_self_preservation(PAYMENT, confirm=False) == 4
-        assert not (await get(service.node, self_preservation_key(PAYMENT))).kvs
+        assert not (await get(service.member, self_preservation_key(PAYMENT))).kvs
 
 
 @on_loop
@@ -424,7 +424,7 @@ async def test_explanations(tmp_path: Path) -> None:
         assert removed.entry is None
         assert "removed at" in removed.verdict
         assert "deregistered: moved" in removed.verdict
-        await put(service.node, instance_key(ONE), b"[]")
+        await put(service.member, instance_key(ONE), b"[]")
         assert "stored value is invalid" in (await service.explain(ONE)).verdict
         with pytest.raises(EtcdError) as raised:
             await service.explain(InstanceName(*PAYMENT, "never"))
@@ -458,7 +458,7 @@ async def test_without_quorum_reads_succeed_and_writes_fail(tmp_path: Path) -> N
         for registry in cluster.registries.values():
             if registry is not follower:
                 await registry.stop()
-                await registry.node.stop()
+                await registry.member.stop()
         await until_async(lambda: not follower.service.has_leader)
         assert await names(follower.service) == ["payment-1"]
         assert (await follower.service.explain(ONE)).routable
@@ -486,7 +486,7 @@ async def test_an_expired_instance_reports_a_problem_in_a_full_store(tmp_path, r
         await service.register(instance)
         await asyncio.sleep(3)
         alarm = AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE")
-        await registry.node.write_async(CommandKind.ALARM, alarm.SerializeToString(), MEMBER)
+        await registry.member.write_async(CommandKind.ALARM, alarm.SerializeToString(), MEMBER)
         changes = Observer(registry)
         with pytest.raises(EtcdError, match="space exceeded"):
             await service.register(instance._replace(reported=status, version="2"))
@@ -500,5 +500,5 @@ async def test_an_expired_instance_reports_a_problem_in_a_full_store(tmp_path, r
         seen = [delta.after.instance for _, delta in changes.deltas]
         assert Status.UP not in [each.status for each in seen]
         assert (seen[-1].status, seen[-1].silent) == (status, False)
-        assert len(registry.node.machine.leases) == 1
+        assert len(registry.member.machine.leases) == 1
         assert (await service.report(ONE, Status.UP)).valid_instance.status is Status.UP

@@ -22,7 +22,7 @@ async def test_a_running_and_a_restarted_member_agree(
     monkeypatch.setattr(vacant_services, "_PAGE_RECORDS", 1)
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, running = registry.node, registry.catalog.vacant
+        node, running = registry.member, registry.catalog.vacant
         await running.load()
         for instance in (payment(1), payment(2, service="order"), payment(3, service="cart")):
             await register(node, instance)
@@ -57,7 +57,7 @@ async def test_expiring_a_service_does_not_visit_the_other_former_services(tmp_p
     scans = []
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, vacant = registry.node, registry.catalog.vacant
+        node, vacant = registry.member, registry.catalog.vacant
         node.machine.config = replace(node.machine.config, journal_max_records=20)
         vacant._revisions = CountingScans()
         await vacant.load()

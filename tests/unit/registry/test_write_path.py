@@ -15,10 +15,10 @@ from kvstore.model.names import instance_key
 from kvstore.registry import limits
 from kvstore.registry.errors import CONTENDED, QUEUE_TIMEOUT
 from kvstore.registry.write_path import ConflictError
-from kvstore.store.node.peer_rpc import MALFORMED_REQUEST
+from kvstore.store.member.peer_rpc import MALFORMED_REQUEST
 from tests.support.event_loops import on_loop
 from tests.unit.registry.cluster import lagging, payment, registry_cluster
-from tests.unit.store.node.nodes import get, put
+from tests.unit.store.member.nodes import get, put
 
 ONE = payment(1, ttl_s=3600)
 
@@ -57,7 +57,7 @@ async def test_requests_for_a_key_run_in_order_and_survive_cancellations(tmp_pat
 async def test_waiting_is_bounded_unless_the_queue_makes_progress(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
-        timeout_s, clock = service.node.cluster.timing.request_s, asyncio.get_running_loop().time
+        timeout_s, clock = service.member.cluster.timing.request_s, asyncio.get_running_loop().time
         attempts: list[Exception | None] = []
 
         async def attempt(seconds: float, error: Exception | None) -> None:
@@ -110,14 +110,14 @@ async def test_a_busy_leader_does_not_starve_the_followers(tmp_path: Path) -> No
 async def test_a_priority_request_is_validated_and_limited(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = cluster.registries["a"].service
-        call = partial(service.node.peer_rpc.call, service.node.member_id, "write_priority")
+        call = partial(service.member.peer_rpc.call, service.member.member_id, "write_priority")
         for request in (None, [[1], 1.0], [[b"k"], float("nan")], [[b"k"], "1"]):
             with pytest.raises(EtcdError, match=MALFORMED_REQUEST.message):
                 await call(request)
         await call([[instance_key(ONE.name)], float("inf")])
-        started = service.node.clock()
+        started = service.member.clock()
         await service.register(ONE)
-        assert service.node.clock() - started == pytest.approx(limits.PRIORITY_MAX_S, abs=0.5)
+        assert service.member.clock() - started == pytest.approx(limits.PRIORITY_MAX_S, abs=0.5)
 
 
 @on_loop
@@ -132,18 +132,18 @@ async def test_an_instance_is_deregistered_while_it_becomes_persistent(tmp_path:
             await behind.catalog.catch_up()
             if options:
                 options["only_at"] = behind.catalog.revision_of(ONE.name)
-            write = behind.node.write
+            write = behind.member.write
 
             async def overtake(*arguments: Any) -> None:
                 await ahead.deregister(ONE.name)
                 write(*arguments)
 
             def hold(*arguments: Any) -> None:
-                del behind.node.write
+                del behind.member.write
                 held.append(asyncio.create_task(overtake(*arguments)))
 
             held: list[asyncio.Task[None]] = []
-            behind.node.write = hold  # type: ignore[assignment, method-assign]
+            behind.member.write = hold  # type: ignore[assignment, method-assign]
             return await behind.service.register(ONE, persistent=True, **options)
 
         # A change of the stored instance must not bring it back.
@@ -165,9 +165,9 @@ async def test_a_persistent_instance_gives_up_only_its_own_lease(tmp_path: Path)
             await leader.service.override(ONE.name, Status.DRAINING)
         entry, created = await follower.service.register(ONE, persistent=True)
         assert (created, entry.lease, entry.instance.override) == (False, 0, Status.DRAINING)
-        assert not follower.node.machine.leases
+        assert not follower.member.machine.leases
 
         lease = (await leader.service.register(ONE)).entry.lease
-        await put(leader.node, b"attached", lease=lease)
+        await put(leader.member, b"attached", lease=lease)
         await leader.service.register(ONE, persistent=True)
-        assert (await get(leader.node, b"attached")).kvs
+        assert (await get(leader.member, b"attached")).kvs

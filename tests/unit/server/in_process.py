@@ -17,7 +17,7 @@ from kvstore.server.config import build_config
 from kvstore.server.logging import JsonFormatter, LogWriter
 from kvstore.server.settings import read_settings
 from tests.support.time_limits import within_s
-from tests.unit.server.single_member import lonely_node
+from tests.unit.server.single_member import lonely_member
 
 
 class Log(logging.Handler):
@@ -49,7 +49,7 @@ def run(
     data_dir: Path,
     *flags: str,
     visit: Visit | None = None,
-    make_node: daemon.MakeNode = lonely_node,
+    make_member: daemon.MakeMember = lonely_member,
     uvloop: bool = False,
     visit_immediately: bool = False,
 ) -> int:
@@ -64,7 +64,7 @@ def run(
     ]
     config = build_config(read_settings(argv, {}))
     # Allocating and reading a WAL segment of the default size takes longer than most tests.
-    config = replace(config, node=replace(config.node, wal_segment_bytes=1024**2))
+    config = replace(config, member=replace(config.member, wal_segment_bytes=1024**2))
     log.ready = asyncio.Event()
 
     async def main() -> int:
@@ -83,7 +83,7 @@ def run(
         writer = LogWriter([], JsonFormatter())
         try:
             async with asyncio.timeout(within_s(8)):
-                code = await daemon.run(config, writer, make_node)
+                code = await daemon.run(config, writer, make_member)
         finally:
             writer.stop()
             if not guest.done():

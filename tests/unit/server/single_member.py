@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from kvstore.base.metrics import Metrics
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.node import Node
-from kvstore.store.node.transport import MEMBERS_QUERY, Cluster, LocalMember, SnapshotContent
-from kvstore.store.statemachine import Member
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.member import Member
+from kvstore.store.member.transport import MEMBERS_QUERY, Cluster, LocalMember, SnapshotContent
+from kvstore.store.statemachine import MemberRecord
 from raft.messages import InstallSnapshot, Message
 
 
 class NoPeers:
     async def start(self) -> None: ...
     async def stop(self) -> None: ...
-    def update(self, members: Sequence[Member]) -> None: ...
+    def update(self, members: Sequence[MemberRecord]) -> None: ...
     def send(self, peer_id: int, messages: Sequence[Message]) -> None: ...
     async def send_snapshot(
         self, peer_id: int, message: InstallSnapshot, content: SnapshotContent
@@ -36,12 +36,12 @@ class NoNetwork:
     async def fetch_cluster(self, url: str, requester_id: int = MEMBERS_QUERY) -> Cluster:
         raise OSError("no peers")
 
-    async def wait(self, config: NodeConfig, respond: Callable[[int], Cluster]) -> NoPeers:
+    async def wait(self, config: MemberConfig, respond: Callable[[int], Cluster]) -> NoPeers:
         return NoPeers()
 
     def connect(self, local: LocalMember) -> NoPeers:
         return NoPeers()
 
 
-def lonely_node(config: NodeConfig, metrics: Metrics) -> Node:
-    return Node(config, metrics, network=NoNetwork())
+def lonely_member(config: MemberConfig, metrics: Metrics) -> Member:
+    return Member(config, metrics, network=NoNetwork())

@@ -26,7 +26,7 @@ def error_message(*argv: str) -> str:
 
 def test_defaults_match_etcd() -> None:
     made = config()
-    node = made.node
+    node = made.member
     assert (node.name, node.data_dir) == ("default", Path("default.etcd"))
     assert node.initial_cluster == {}
     assert (node.heartbeat_ms, node.election_ms) == (100, 1000)
@@ -65,13 +65,13 @@ def test_full_member_configuration_is_parsed() -> None:
         "--feature-gates=CompactHashCheck=true",
         "--listen-metrics-urls=http://127.0.0.1:9100",
     )
-    assert made.node.initial_cluster == {
+    assert made.member.initial_cluster == {
         "a": ("http://10.0.0.1:2380",),
         "b": ("http://10.0.0.2:2380", "http://10.0.1.2:2380"),
     }
-    assert made.node.quota_bytes == -1
-    assert made.node.auto_compaction_retention == 5400.0
-    assert made.node.compact_hash_check_s == 60.0
+    assert made.member.quota_bytes == -1
+    assert made.member.auto_compaction_retention == 5400.0
+    assert made.member.compact_hash_check_s == 60.0
     assert [url.text for url in made.http_urls] == [
         "http://localhost:12381",
         "http://127.0.0.1:2381",
@@ -202,52 +202,52 @@ def test_default_http_port_is_open_only_on_loopback(hosts: list[str], expected: 
 
 def test_empty_list_items_and_port_zero_are_accepted() -> None:
     made = config("--initial-cluster=,default=http://localhost:2380,,b=http://h:1,")
-    assert made.node.initial_cluster == {
+    assert made.member.initial_cluster == {
         "default": ("http://localhost:2380",),
         "b": ("http://h:1",),
     }
     assert "'' is not name=url" in error_message("--initial-cluster=,")
     made = config("--advertise-client-urls=http://a:0", "--initial-advertise-peer-urls=http://a:0")
-    assert made.node.advertise_client_urls == ("http://a:0",)
+    assert made.member.advertise_client_urls == ("http://a:0",)
     assert [note.count("has port 0") for note in made.notes] == [1, 1]
 
 
 def test_initial_cluster_need_not_match_an_existing_member(tmp_path: Path) -> None:
     (tmp_path / "member").mkdir()
     made = config(f"--data-dir={tmp_path}", "--initial-cluster=other=http://h:1")
-    assert made.node.initial_cluster == {"other": ("http://h:1",)}
-    assert config(f"--data-dir={tmp_path}", "--initial-cluster=").node.initial_cluster == {}
+    assert made.member.initial_cluster == {"other": ("http://h:1",)}
+    assert config(f"--data-dir={tmp_path}", "--initial-cluster=").member.initial_cluster == {}
     assert "is not name=url" in error_message(f"--data-dir={tmp_path}/new", "--initial-cluster=")
 
 
 def test_default_data_dir_includes_the_name() -> None:
-    assert config("--name=infra7").node.data_dir == Path("infra7.etcd")
+    assert config("--name=infra7").member.data_dir == Path("infra7.etcd")
 
 
 def test_retention_without_a_unit_means_hours_or_revisions() -> None:
-    assert config("--auto-compaction-retention=2").node.auto_compaction_retention == 7200.0
+    assert config("--auto-compaction-retention=2").member.auto_compaction_retention == 7200.0
     revisions = config("--auto-compaction-mode=revision", "--auto-compaction-retention=1000")
-    assert revisions.node.auto_compaction_retention == 1000.0
+    assert revisions.member.auto_compaction_retention == 1000.0
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("0s", 600.0), ("50ms", 0.1), ("5s", 5.0)])
 def test_progress_interval_matches_etcd(text: str, seconds: float) -> None:
     made = config(f"--experimental-watch-progress-notify-interval={text}")
-    assert made.node.watch_progress_interval_s == seconds
+    assert made.member.watch_progress_interval_s == seconds
 
 
 def test_zero_selects_the_default_as_in_etcd() -> None:
     made = config("--snapshot-count=0", "--compaction-batch-limit=0", "--max-concurrent-streams=0")
-    assert (made.node.snapshot_count, made.node.compaction_batch_limit) == (10_000, 1000)
+    assert (made.member.snapshot_count, made.member.compaction_batch_limit) == (10_000, 1000)
     assert made.grpc.max_concurrent_streams == 2**32 - 1
 
 
 def test_feature_gates_override_legacy_flags() -> None:
     old = ["--experimental-compact-hash-check-enabled", "--compact-hash-check-time=5s"]
-    assert config(*old).node.compact_hash_check_s == 5.0
+    assert config(*old).member.compact_hash_check_s == 5.0
     both = config(*old, "--feature-gates=CompactHashCheck=false")
-    assert both.node.compact_hash_check_s == 0.0
-    assert config("--corrupt-check-time=3m").node.corrupt_check_s == 180.0
+    assert both.member.compact_hash_check_s == 0.0
+    assert config("--corrupt-check-time=3m").member.corrupt_check_s == 180.0
 
 
 def test_risky_and_ignored_settings_log_warnings() -> None:
@@ -339,7 +339,7 @@ def test_tls_settings_without_tls_are_accepted_with_a_warning(tmp_path: Path) ->
         "tls-min-version: 'TLS1.2'\ntls-max-version: 'TLS1.3'\n"
     )
     built = build_config(read_settings([f"--config-file={path}"], {}))
-    assert built.node.advertise_client_urls == ("http://0.0.0.0:2379",)
+    assert built.member.advertise_client_urls == ("http://0.0.0.0:2379",)
     notes_text = "\n".join(built.notes)
     for word in ("0.0.0.0:2379 has a wildcard address", "cipher-suites has no effect"):
         assert word in notes_text
@@ -358,9 +358,9 @@ def test_jwt_options_on_simple_tokens_log_a_warning() -> None:
 
 
 def test_initial_corrupt_check_accepts_flag_and_gate() -> None:
-    assert not config().node.initial_corrupt_check
-    assert config("--experimental-initial-corrupt-check").node.initial_corrupt_check
-    assert config("--feature-gates=InitialCorruptCheck=true").node.initial_corrupt_check
+    assert not config().member.initial_corrupt_check
+    assert config("--experimental-initial-corrupt-check").member.initial_corrupt_check
+    assert config("--feature-gates=InitialCorruptCheck=true").member.initial_corrupt_check
 
 
 def test_consul_and_eureka_flags_are_validated() -> None:

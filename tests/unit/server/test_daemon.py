@@ -23,11 +23,11 @@ from kvstore.pb import rpc_pb2
 from kvstore.server import daemon
 from kvstore.server.exits import ExitCode
 from kvstore.server.shutdown import startup_code
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.errors import StopKind, StopReason
-from kvstore.store.node.maintenance.corruption_check import CorruptionChecker
-from kvstore.store.node.membership.changes import Membership
-from kvstore.store.node.node import Node
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.errors import StopKind, StopReason
+from kvstore.store.member.maintenance.corruption_checker import CorruptionChecker
+from kvstore.store.member.member import Member
+from kvstore.store.member.membership.membership import Membership
 from kvstore.store.peers.network import TcpNetwork
 from kvstore.store.storage.errors import DiskError
 from tests.support.builds import environment
@@ -37,7 +37,7 @@ from tests.support.preloading import preloaded
 from tests.support.time_limits import until_async, within_s
 from tests.unit.frontends.grpc.serving import has_uvloop
 from tests.unit.server.in_process import Log, run
-from tests.unit.server.single_member import lonely_node
+from tests.unit.server.single_member import lonely_member
 
 
 @pytest.fixture
@@ -190,7 +190,7 @@ serve.serve(["--name=a", "--data-dir=${name}.data"])
     ).stdout.split()
     assert path == "a.data"
     assert "kvstore.store.storage.lmdb.verification" in modules
-    assert "kvstore.store.node.node" not in modules
+    assert "kvstore.store.member.member" not in modules
 
 
 @pytest.mark.integration
@@ -199,7 +199,7 @@ def test_startup_does_not_import_optional_libraries() -> None:
     modules = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, env=environment()
     ).stdout.split()
-    assert "kvstore.store.node.node" in modules
+    assert "kvstore.store.member.member" in modules
     assert not {"aiohttp", "cryptography", "dns", "envoy", "grpc", "rich", "yaml"} & set(modules)
     extensions = {name for name in modules if name.startswith("kvstore.extensions.")}
     assert {
@@ -288,17 +288,17 @@ def test_data_directory_of_another_cluster_is_rejected(log: Log, tmp_path: Path)
 def test_stop_reason_is_logged_and_sets_the_exit_code(
     log: Log, tmp_path: Path, kind: StopKind, code: ExitCode
 ) -> None:
-    nodes: list[Node] = []
+    nodes: list[Member] = []
 
-    def make(config: NodeConfig, metrics: Metrics) -> Node:
-        nodes.append(lonely_node(config, metrics))
+    def make(config: MemberConfig, metrics: Metrics) -> Member:
+        nodes.append(lonely_member(config, metrics))
         return nodes[0]
 
     async def fail(_log: Log) -> None:
         nodes[0]._fail(StopReason(kind, "the message for the operator"))
         await asyncio.Event().wait()
 
-    assert run(log, tmp_path, visit=fail, make_node=make) == code
+    assert run(log, tmp_path, visit=fail, make_member=make) == code
     assert "the message for the operator" in log.text
 
 
@@ -306,8 +306,8 @@ def test_member_failure_aborts_the_startup(
     log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def read_while_the_disk_fails(identities: Authenticator) -> None:
-        runtime_of(identities._node).loop.fail(DiskError("write", tmp_path, "it is gone"))
-        await identities._node.linearize()
+        runtime_of(identities._member).loop.fail(DiskError("write", tmp_path, "it is gone"))
+        await identities._member.linearize()
 
     monkeypatch.setattr(Authenticator, "start", read_while_the_disk_fails)
     assert run(log, tmp_path) == ExitCode.DISK_FAILED
@@ -377,7 +377,7 @@ def test_waiting_initial_member_serves_probes_and_stops_promptly(log: Log, tmp_p
         f"--initial-cluster=default={url},other=http://127.0.0.1:9998",
     )
     assert (
-        run(log, tmp_path, *flags, visit=visit, make_node=daemon.over_tcp, visit_immediately=True)
+        run(log, tmp_path, *flags, visit=visit, make_member=daemon.over_tcp, visit_immediately=True)
         == 0
     )
     assert daemon.READY_LINE not in log.text
@@ -390,7 +390,7 @@ def test_learner_is_ready_after_catching_up(
     monkeypatch.setattr(Membership, "is_learner", True)
     attempts: list[int] = []
 
-    class Learner(Node):
+    class Learner(Member):
         async def linearize(self) -> None:
             attempts.append(self.leader_id)
             if len(attempts) < 5:
@@ -399,7 +399,7 @@ def test_learner_is_ready_after_catching_up(
 
     from tests.unit.server.single_member import NoNetwork
 
-    def make(config: NodeConfig, metrics: Metrics) -> Node:
+    def make(config: MemberConfig, metrics: Metrics) -> Member:
         return Learner(config, metrics, network=NoNetwork())
 
     async def visit(log: Log) -> None:
@@ -412,37 +412,37 @@ def test_learner_is_ready_after_catching_up(
             async with session.get(f"http://{http}/readyz?exclude=non_learner") as answer:
                 assert (answer.status, await answer.text()) == (200, "ok\n")
 
-    assert run(log, tmp_path, visit=visit, make_node=make) == 0
+    assert run(log, tmp_path, visit=visit, make_member=make) == 0
 
 
 def test_unexpected_error_is_logged_with_its_traceback(log: Log, tmp_path: Path) -> None:
-    class Broken(Node):
+    class Broken(Member):
         async def start(self) -> None:
             raise KeyError("a bug")
 
     from tests.unit.server.single_member import NoNetwork
 
-    def make(config: NodeConfig, metrics: Metrics) -> Node:
+    def make(config: MemberConfig, metrics: Metrics) -> Member:
         return Broken(config, metrics, network=NoNetwork())
 
-    assert run(log, tmp_path, make_node=make) == ExitCode.FAILED
+    assert run(log, tmp_path, make_member=make) == ExitCode.FAILED
     broken = [record for record in log.records if record.exc_info]
     assert len(broken) == 1
 
 
 def test_disk_failure_during_shutdown_sets_the_disk_exit_code(log: Log, tmp_path: Path) -> None:
 
-    class Unsynced(Node):
+    class Unsynced(Member):
         async def stop(self) -> None:
             await super().stop()
             raise DiskError("fdatasync", "x.wal", "Input/output error", errno=errno.EIO)
 
     from tests.unit.server.single_member import NoNetwork
 
-    def make(config: NodeConfig, metrics: Metrics) -> Node:
+    def make(config: MemberConfig, metrics: Metrics) -> Member:
         return Unsynced(config, metrics, network=NoNetwork())
 
-    assert run(log, tmp_path, make_node=make) == ExitCode.DISK_FAILED
+    assert run(log, tmp_path, make_member=make) == ExitCode.DISK_FAILED
     assert "reached the disk: fdatasync failed: Input/output error" in log.text
 
 
@@ -450,12 +450,12 @@ STUBBORN = """
 import asyncio, logging, sys
 from tests.unit.server.single_member import NoNetwork
 from kvstore.server import daemon
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 from kvstore.server.config import build_config
 from kvstore.server.logging import start_logging
 from kvstore.server.settings import read_settings
 
-class Stubborn(Node):
+class Stubborn(Member):
     async def stop(self):
         print("cannot stop", flush=True)
         await asyncio.Event().wait()

@@ -124,7 +124,7 @@ def data_dir_in_image(volume: Path, **environ: str) -> Path:
     (command,) = re.findall(r"(?m)^CMD (.*)", dockerfile)
     config = build_config(read_settings(json.loads(command)[1:], environ))
     assert not config.notes
-    return config.node.data_dir
+    return config.member.data_dir
 
 
 def test_the_image_honors_every_source_of_the_data_directory(tmp_path: Path) -> None:

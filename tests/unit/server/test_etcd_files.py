@@ -41,8 +41,8 @@ def test_other_spellings_and_zero_values_are_accepted(tmp_path: Path) -> None:
         "experimental-snapshot-catch-up-entries: 7\nlog-output: [stdout]\ndebug: false\n"
         "initial-cluster-state: ''\nauto-compaction-mode: ''\n",
     )
-    assert (config.node.snapshot_catchup_entries, config.log.outputs) == (7, ("stdout",))
-    assert (config.node.initial_cluster_state, config.notes) == ("new", ())
+    assert (config.member.snapshot_catchup_entries, config.log.outputs) == (7, ("stdout",))
+    assert (config.member.initial_cluster_state, config.notes) == ("new", ())
 
 
 @pytest.mark.parametrize(
@@ -56,7 +56,7 @@ def test_other_spellings_and_zero_values_are_accepted(tmp_path: Path) -> None:
 )
 def test_an_empty_url_string_means_the_default(tmp_path: Path, key: str) -> None:
     config, default = load(tmp_path, f"{key}: ''"), load(tmp_path, "")
-    assert (config.node, config.client_urls) == (default.node, default.client_urls)
+    assert (config.member, config.client_urls) == (default.member, default.client_urls)
 
 
 def test_discovery_is_rejected(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from prometheus_client.metrics import MetricWrapperBase
 
 from kvstore.base.metrics import FastCounter, FastHistogram, Metrics
-from kvstore.store.node.config import NodeConfig
+from kvstore.store.member.config import MemberConfig
 
 KVSTORE = Path(__file__).parents[3] / "kvstore"
 
@@ -23,13 +23,13 @@ WITHOUT_A_FLAG = {"wal_segment_bytes", "snapshot_min_wal_bytes"}
 """Limits that etcd has no flag for either. Tests set smaller values."""
 
 
-def test_every_node_setting_is_read_and_configurable() -> None:
-    names = {field.name for field in fields(NodeConfig)}
+def test_every_member_setting_is_read_and_configurable() -> None:
+    names = {field.name for field in fields(MemberConfig)}
     assert len(names) > 20
-    text = sources("store/node", "frontends/grpc") + (KVSTORE / "server/daemon.py").read_text()
-    assert {name for name in names if not re.search(rf"config\.(node\.)?{name}\b", text)} == set()
+    text = sources("store/member", "frontends/grpc") + (KVSTORE / "server/daemon.py").read_text()
+    assert {name for name in names if not re.search(rf"config\.(member\.)?{name}\b", text)} == set()
     filled = (KVSTORE / "server/config.py").read_text()
-    assignment = r"(^        |replace\(node, .*)%s="
+    assignment = r"(^        |replace\(member, .*)%s="
     unset = {name for name in names if not re.search(assignment % name, filled, re.M)}
     assert unset == WITHOUT_A_FLAG
 

@@ -41,7 +41,7 @@ def _root_logger_restored() -> Iterator[None]:
 
 
 def record(message: str, *args: object, level: int = logging.INFO, **extra: Any) -> Any:
-    logger = logging.getLogger("kvstore.store.node.test")
+    logger = logging.getLogger("kvstore.store.member.test")
     return logger.makeRecord(
         logger.name, level, "/x/loop.py", 7, message, args, None, extra=extra or None
     )
@@ -52,7 +52,7 @@ def test_json_line_has_etcd_fields_and_extras() -> None:
     assert line.pop("ts").endswith("Z")
     assert line == {
         "level": "info",
-        "caller": "store.node.test/loop.py:7",
+        "caller": "store.member.test/loop.py:7",
         "msg": "term 5\nis",
         "member": "a",
         "urls": ["x"],

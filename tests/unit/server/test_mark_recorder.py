@@ -11,11 +11,11 @@ import pytest
 from kvstore.extensions.backups import mark_recorder
 from kvstore.extensions.backups.mark_recorder import MarkRecorder, recording_marks
 from kvstore.store.backup.time_marks import TimeMark, unpack_marks
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import put, running
+from tests.unit.store.member.nodes import put, running
 
 
 def test_marks_are_merged_limited_and_never_from_the_future(
@@ -49,7 +49,7 @@ def test_no_mark_covers_the_time_that_a_clock_jump_skips() -> None:
     assert unpack_marks(recorder.packed()) == [(5, 3_600_001, 3_659_000)]
 
 
-def marked_revisions(node: Node) -> set[int]:
+def marked_revisions(node: Member) -> set[int]:
     recorder = runtime_of(node).backups.time_marks
     assert recorder is not None
     return {mark.revision for mark in unpack_marks(recorder.packed())}

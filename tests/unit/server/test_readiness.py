@@ -12,9 +12,9 @@ import pytest
 
 from kvstore.base.metrics import Metrics
 from kvstore.server.startup import has_data
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.node import CommandKind, Node
-from kvstore.store.statemachine import ApplyResult, Member, Principal
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.member import CommandKind, Member
+from kvstore.store.statemachine import ApplyResult, MemberRecord, Principal
 from tests.unit.server.in_process import Log, run
 from tests.unit.server.single_member import NoNetwork
 
@@ -34,7 +34,7 @@ def test_has_data(
     members: tuple[int, ...], published: tuple[int, ...], revision: int, expected: bool
 ) -> None:
     by_id = {
-        each: Member(each)._replace(client_urls=("http://a:1",) * (each in published))
+        each: MemberRecord(each)._replace(client_urls=("http://a:1",) * (each in published))
         for each in members
     }
     node = SimpleNamespace(
@@ -43,17 +43,17 @@ def test_has_data(
         machine=SimpleNamespace(members=by_id),
         status=SimpleNamespace(repairing=False),
     )
-    assert has_data(cast("Node", node)) is expected
+    assert has_data(cast("Member", node)) is expected
     node.status.repairing = True
-    assert has_data(cast("Node", node)) is False
+    assert has_data(cast("Member", node)) is False
 
 
 def test_a_ready_member_is_listed_although_its_first_proposal_is_lost(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    nodes: list[Node] = []
+    nodes: list[Member] = []
 
-    class LossyNode(Node):
+    class LossyNode(Member):
         lost = False
 
         async def write_async(
@@ -64,7 +64,7 @@ def test_a_ready_member_is_listed_although_its_first_proposal_is_lost(
                 await asyncio.Event().wait()
             return await super().write_async(kind, payload, principal)
 
-    def make(config: NodeConfig, metrics: Metrics) -> Node:
+    def make(config: MemberConfig, metrics: Metrics) -> Member:
         nodes.append(LossyNode(config, metrics, network=NoNetwork()))
         return nodes[-1]
 
@@ -78,17 +78,17 @@ def test_a_ready_member_is_listed_although_its_first_proposal_is_lost(
     monkeypatch.setattr(logging.getLogger("kvstore"), "handlers", [log])
     for url in ("http://127.0.0.1:1", "http://127.0.0.1:2"):  # the URL changes at the restart
         flag = f"--advertise-client-urls={url}"
-        assert run(log, tmp_path, flag, visit=visit, make_node=make) == 0
+        assert run(log, tmp_path, flag, visit=visit, make_member=make) == 0
         assert listed.pop() == (url,)
 
 
 def test_a_small_request_limit_does_not_keep_a_member_from_becoming_ready(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    nodes: list[Node] = []
+    nodes: list[Member] = []
 
-    def make(config: NodeConfig, metrics: Metrics) -> Node:
-        nodes.append(Node(config, metrics, network=NoNetwork()))
+    def make(config: MemberConfig, metrics: Metrics) -> Member:
+        nodes.append(Member(config, metrics, network=NoNetwork()))
         return nodes[-1]
 
     async def visit(_log: Log) -> None:
@@ -97,4 +97,4 @@ def test_a_small_request_limit_does_not_keep_a_member_from_becoming_ready(
     log = Log()
     caplog.set_level(logging.INFO, "kvstore")
     monkeypatch.setattr(logging.getLogger("kvstore"), "handlers", [log])
-    assert run(log, tmp_path, "--max-request-bytes=16", visit=visit, make_node=make) == 0
+    assert run(log, tmp_path, "--max-request-bytes=16", visit=visit, make_member=make) == 0

@@ -23,9 +23,9 @@ from kvstore.client.registry import Instance
 from kvstore.errors import TIMEOUT, EtcdError
 from kvstore.extensions.consul.http.filtering import CHECKS, read_filter
 from kvstore.model.names import InstanceName
-from kvstore.store.node import applier
-from kvstore.store.node.callbacks import Done, awaited
-from kvstore.store.node.threads import ThreadWorker
+from kvstore.store.member import applier
+from kvstore.store.member.callbacks import Done, awaited
+from kvstore.store.member.worker import ThreadWorker
 from kvstore.store.statemachine.apply import ApplyBatch
 from kvstore.store.storage.errors import CopyCanceledError
 from tests.support.event_loops import on_loop

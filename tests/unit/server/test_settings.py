@@ -301,7 +301,7 @@ tls-max-version: 'TLS1.3'
 def test_all_settings_of_etcds_sample_file_are_accepted(tmp_path: Path) -> None:
     settings = from_file(tmp_path, ETCDS_SAMPLE)
     config = build_config(settings)
-    assert config.node.name == "default"
+    assert config.member.name == "default"
     assert settings.text("log-level") == "debug"
     assert settings.flag("strict-reconfig-check") is False
     assert any("tls-max-version has no effect" in note for note in config.notes)

@@ -75,7 +75,7 @@ class Authorizer:
     """Authorizes the request that the current task is handling."""
 
     def __init__(self, context: ServerContext) -> None:
-        self._node = context.node
+        self._member = context.member
         prefixes = kv_prefix(context), ROOT, _SERVICES
         self._scope = tuple((each, prefix_end(each)) for each in prefixes)
 
@@ -87,7 +87,7 @@ class Authorizer:
         if (
             principal is None
             or principal.method is not AuthMethod.ACL
-            or not (auth := self._node.machine.auth).enabled
+            or not (auth := self._member.machine.auth).enabled
         ):
             return None
         if (permissions := auth.token_permissions(principal)) is None:
@@ -116,13 +116,13 @@ class Authorizer:
         if need not in principal.needs:
             needs = (*principal.needs, need)
             principal = Principal(AuthMethod.ACL, principal.user, principal.at, needs, self._scope)
-            if len(principal.packed) > self._node.config.max_request_bytes:
+            if len(principal.packed) > self._member.config.max_request_bytes:
                 raise REQUEST_TOO_LARGE
             PRINCIPAL.set(principal)
 
     def require_privileged(self, resource: str, name: str, access: Access) -> None:
         """Like `require`, for requests that a kvstore user may make only with the root role."""
-        permissions = self._node.users.permissions(PRINCIPAL.get())
+        permissions = self._member.users.permissions(PRINCIPAL.get())
         if permissions is not None and permissions.rules is None:
             raise EtcdError(
                 Code.PERMISSION_DENIED,

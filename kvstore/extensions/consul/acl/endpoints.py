@@ -53,9 +53,9 @@ class AclEndpoints:
 
     def __init__(self, context: ServerContext, view: ConsulView) -> None:
         self._context, self._view = context, view
-        self._users = context.node.users
+        self._users = context.member.users
         self._authorizer = Authorizer(context)
-        self._store = AclStore(context.node, context.datacenter)
+        self._store = AclStore(context.member, context.datacenter)
         self.change_index = ChangeIndex()
         context.authenticator.subscribers.append(self._on_change)
         routes: dict[tuple[str, str], Handler] = {
@@ -89,11 +89,11 @@ class AclEndpoints:
         if not self._users.state.enabled:
             await self._users.try_catch_up()
         if self._users.state.enabled:
-            await confirm_read(self._context.node, req)
+            await confirm_read(self._context.member, req)
             if req.index >= self._revision and req.request.method == "GET":
                 changed = await self.change_index.wait(_TOPIC, req.index, req.wait_s)
                 if not (changed or self.change_index.closed):
-                    await confirm_read(self._context.node, req)
+                    await confirm_read(self._context.member, req)
         await req.authenticate(self._context.authenticator)
         if not self._users.state.enabled:
             raise ApiError(

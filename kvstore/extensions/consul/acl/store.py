@@ -37,7 +37,7 @@ from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.interface import ValidationError, milliseconds, rfc3339
 from kvstore.registry.interface import PRINCIPAL
-from kvstore.store.node.interface import Node, earliest_clock_ms
+from kvstore.store.member.interface import Member, earliest_clock_ms
 from kvstore.store.statemachine import MEMBER, AuthChange
 from kvstore.store.statemachine.auth.acl import (
     ACL_CONFLICT,
@@ -110,11 +110,11 @@ _BUILTINS: Final = {
 class AclStore:
     """The ACL records on one member. Writes are authorized as `PRINCIPAL`."""
 
-    def __init__(self, node: Node, datacenter: str) -> None:
-        self._node = node
-        self._users = node.users
+    def __init__(self, member: Member, datacenter: str) -> None:
+        self._member = member
+        self._users = member.users
         self._datacenter = datacenter
-        self._members = MemberBarrier(node, serving=False)
+        self._members = MemberBarrier(member, serving=False)
         self._swept_ms = 0
 
     # ---- reading ---------------------------------------------------------------------------
@@ -157,7 +157,7 @@ class AclStore:
         return next((each for each in candidates if each and each.alias == alias), None)
 
     def _has_expired(self, record: AclRecord) -> bool:
-        return 0 < record.expires_ms <= self._node.wall_ms()
+        return 0 < record.expires_ms <= self._member.wall_ms()
 
     # ---- writing ---------------------------------------------------------------------------
 
@@ -179,7 +179,7 @@ class AclStore:
         for attempt in range(limits.ACL_WRITE_ATTEMPTS):
             # Concurrent writes pick the same expired tokens, and would conflict in every attempt.
             expired = [] if attempt else await self._expired()
-            await self._node.linearize()
+            await self._member.linearize()
             before = self.find(kind, id_)
             if is_new and (before is not None or self._with_alias(alias_of(id_))):
                 raise server_error("Invalid Token: AccessorID is already in use")
@@ -205,7 +205,7 @@ class AclStore:
         if key in _BUILTINS:
             raise server_error(f"Delete operation not permitted on a built-in {kind}")
         for _ in range(limits.ACL_WRITE_ATTEMPTS):
-            await self._node.linearize()
+            await self._member.linearize()
             record = self._get(key)
             if record is None or await self._commit([(key, record.modified, None)]):
                 return
@@ -248,7 +248,7 @@ class AclStore:
         if before is not None and before._replace(created=0, modified=0) == record:
             return True
         if before is None:  # taking permissions away must work even if the store is full
-            check_quota(self._node, len(record.document) + len(record.rules))
+            check_quota(self._member, len(record.document) + len(record.rules))
         # A token with another secret is a new one, which requests with the old secret cannot use.
         replaced = [each for each in (before, table.get(record.alias)) if each is not None]
         if not record.key.startswith("token/") or (before and before.alias == record.alias):
@@ -267,14 +267,14 @@ class AclStore:
 
     async def _expired(self) -> list[AclRecord]:
         """Returns a batch of expired tokens if a sweep is due."""
-        now_ms = self._node.wall_ms()
+        now_ms = self._member.wall_ms()
         if abs(now_ms - self._swept_ms) < limits.ACL_SWEEP_MS:
             return []
         expired = filter(self._has_expired, self._users.state.acl.records())
         batch = list(islice(expired, limits.ACL_SWEEP_RECORDS))
         if len(batch) < limits.ACL_SWEEP_RECORDS:
             self._swept_ms = now_ms
-        now_ms = await earliest_clock_ms(self._node) if batch else 0
+        now_ms = await earliest_clock_ms(self._member) if batch else 0
         return [each for each in batch if each.expires_ms <= now_ms]
 
     async def _commit(self, changes: Sequence[_Change]) -> bool:
@@ -375,7 +375,7 @@ class AclStore:
         importing: bool,
     ) -> AclRecord:
         """Completes a token, and its `document`."""
-        now_ms, secret = self._node.wall_ms(), fields.get("SecretID") or HIDDEN
+        now_ms, secret = self._member.wall_ms(), fields.get("SecretID") or HIDDEN
         if secret == HIDDEN and before is None:
             raise server_error("Invalid Token: SecretID is missing")
         alias = before.alias if before and secret == HIDDEN else alias_of(secret)

@@ -292,14 +292,14 @@ class ServiceReader:
 
     def _is_confirmed(self) -> bool:
         """Returns whether the catalog is known to be current without a read round."""
-        node = self._context.node
-        return node.cluster.has_leader_lease() and self._catalog.revision >= node.revision
+        member = self._context.member
+        return member.cluster.has_leader_lease() and self._catalog.revision >= member.revision
 
     def _skips_leader(self, req: ConsulRequest) -> Callable[[], bool]:
         """Returns a function that tells whether a lookup in this request's consistency mode may
         read the catalog without catching up."""
         if req.max_stale_s:
-            return partial(may_be_stale, self._context.node, req.max_stale_s)
+            return partial(may_be_stale, self._context.member, req.max_stale_s)
         return (lambda: False) if req.has("consistent") else self._is_confirmed
 
     async def _wait(self, req: ConsulRequest, topic: Topic) -> int:
@@ -313,7 +313,7 @@ class ServiceReader:
             return change_index.index(topic)
         with req.blocking() as seconds:
             if await change_index.wait(topic, req.index, seconds):
-                self._context.node.kv.watches.has_notified = True
+                self._context.member.kv.watches.has_notified = True
         # Catching up follows the wait, so that it also covers the queries that have joined it.
         # A member that is shutting down releases them without a leader.
         if not change_index.closed:

@@ -35,7 +35,7 @@ from kvstore.registry.interface import (
     permit_key,
     put_in_reserve,
 )
-from kvstore.store.node.interface import Node as Member
+from kvstore.store.member.interface import Member as MemberRecord
 from kvstore.store.statemachine import CommandKind
 
 NodeUpdate = Callable[[ConsulNode | None], ConsulNode | None]
@@ -52,7 +52,7 @@ class _Lease(NamedTuple):
 class NodeKeys:
     """One member's copy of the node records and TTL check leases."""
 
-    def __init__(self, member: Member, catalog: Catalog, on_change: NodeCallback) -> None:
+    def __init__(self, member: MemberRecord, catalog: Catalog, on_change: NodeCallback) -> None:
         self._member = member
         self._catalog = catalog
         self._lease_client = Leases(member)

@@ -86,7 +86,7 @@ class Registrar:
     """Performs registry writes for one member's Consul clients."""
 
     def __init__(self, context: ServerContext, view: ConsulView) -> None:
-        self._member = context.node
+        self._member = context.member
         self._registry = context.registry
         self._writes = context.registry.writes
         self._view = view

@@ -41,7 +41,7 @@ from kvstore.extensions.consul.model.services import (
 from kvstore.model.instances import Instance
 from kvstore.model.interface import DEFAULT_NAMESPACE, InstanceName
 from kvstore.registry.interface import Catalog, CatalogEntry, Delta, Subscription
-from kvstore.store.node.interface import Node as Member
+from kvstore.store.member.interface import Member as MemberRecord
 
 SERVICES: Final[Topic] = "services"
 """The service list's index advances whenever any instance is added, removed or changed, although
@@ -200,7 +200,7 @@ _NONE: Final = _NodeIndex()
 class ConsulView:
     """One member's Consul view of the registry."""
 
-    def __init__(self, member: Member, catalog: Catalog) -> None:
+    def __init__(self, member: MemberRecord, catalog: Catalog) -> None:
         self._catalog = catalog
         self.change_index = ChangeIndex()
         self._responses = catalog.responses

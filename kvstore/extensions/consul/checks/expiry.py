@@ -41,7 +41,7 @@ from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import Instance
 from kvstore.model.interface import ValidationError
 from kvstore.registry.interface import CRITICAL_TOO_LONG, PRINCIPAL, CatalogEntry
-from kvstore.store.node.interface import Ages, earliest_clock_ms
+from kvstore.store.member.interface import Ages, earliest_clock_ms
 from kvstore.store.statemachine import MEMBER
 
 _LOG = logging.getLogger(__name__)
@@ -49,13 +49,13 @@ _LOG = logging.getLogger(__name__)
 
 async def run_without_api(context: ServerContext) -> None:
     """Expires checks, and invalidates the sessions that depend on them, until canceled."""
-    view = ConsulView(context.node, context.registry.catalog)
+    view = ConsulView(context.member, context.registry.catalog)
     view.start()
     try:
         await asyncio.gather(
             view.keys.run(),
             CheckReaper(context, view, Registrar(context, view), has_api=False).run(),
-            SessionChecks(context, view, Leases(context.node)).run(),
+            SessionChecks(context, view, Leases(context.member)).run(),
         )
     finally:
         view.stop()
@@ -70,12 +70,12 @@ class CheckReaper:
         self._has_api = has_api
         """Only members with the API fail nodes. While they are all down, no local agent can send
         heartbeats, and every live host would lose its traffic and its locks."""
-        self._member = context.node
+        self._member = context.member
         self._registry = context.registry
         self._view = view
         self._keys = view.keys
         self._registrar = registrar
-        self._ages = CriticalTimer(context.node)
+        self._ages = CriticalTimer(context.member)
         self._missing: set[tuple[str, str]] = set()
         """Checks that had no lease in the previous sweep. One miss is not enough, because this
         member may not yet have seen a new service's lease."""

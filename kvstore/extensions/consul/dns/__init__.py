@@ -32,7 +32,7 @@ async def serving_names(server: DnsServer, context: ComponentContext) -> AsyncIt
     """Adds these names to a DNS server, and keeps their sources up to date."""
     responder = server.responder
     responder.queries = queries = PreparedQueries(
-        context.node, context.registry.catalog, context.host
+        context.member, context.registry.catalog, context.host
     )
     cache = None
     if datacenters := context.api.parts.get(Datacenters):

@@ -40,16 +40,16 @@ from kvstore.model.instances import Instance
 from kvstore.model.interface import DEFAULT_NAMESPACE, NODES_PREFIX, ServiceName, label_of
 from kvstore.pb.kv_pb2 import Event
 from kvstore.registry.interface import Catalog
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 
 
 class PreparedQueries:
     """One member's copy of the prepared queries. It is DNS's `QuerySource`. The caller must start
     `run`."""
 
-    def __init__(self, node: Node, catalog: Catalog, host: str = "") -> None:
+    def __init__(self, member: Member, catalog: Catalog, host: str = "") -> None:
         """`host` is the node name used for clients on this host."""
-        self._node = node
+        self._member = member
         self._catalog = catalog
         self._host = host or "127.0.0.1"
         self._queries: dict[bytes, Query] = {}
@@ -58,7 +58,7 @@ class PreparedQueries:
 
     async def run(self) -> None:
         """Watches the store until canceled."""
-        await sync_keys(self._node, QUERIES, QUERIES_END, self._loaded, self._changed)
+        await sync_keys(self._member, QUERIES, QUERIES_END, self._loaded, self._changed)
 
     async def _loaded(self, kvs: Sequence[Any], _revision: int) -> None:
         self._queries = {

@@ -123,7 +123,7 @@ def last_contact_ms(registry: RegistryService) -> int:
     """
     if registry.has_leader:
         return 0
-    return max(1, int(min(registry.node.cluster.out_of_contact_s * 1000, _NEVER_IN_CONTACT_MS)))
+    return max(1, int(min(registry.member.cluster.out_of_contact_s * 1000, _NEVER_IN_CONTACT_MS)))
 
 
 def leader_fields(registry: RegistryService) -> dict[str, int | bool]:

@@ -33,7 +33,7 @@ from kvstore.extensions.consul.model.keys import (
 )
 from kvstore.extensions.consul.storage import read_pages, read_values
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 from kvstore.store.statemachine import PUT, Change
 
 _CHUNK_KEYS: Final = 1024
@@ -103,8 +103,8 @@ _ABSENT: Final = KeyRow(b"", 0)
 class KeyIndex:
     """One member's index. All keys are those of the store. The caller must also call `run`."""
 
-    def __init__(self, node: Node, prefix: bytes) -> None:
-        self._node = node
+    def __init__(self, member: Member, prefix: bytes) -> None:
+        self._member = member
         self._prefix = prefix
         self._prefixes = prefix, NOTES, LOCKS, DELAYS, SESSIONS
         self._requested = asyncio.Event()
@@ -141,8 +141,8 @@ class KeyIndex:
     async def read(self, keys: Sequence[bytes]) -> tuple[int, list[StoredValue | None]]:
         """Returns the member's revision and `values`, from the store if necessary."""
         if (values := self.values(keys)) is not None:
-            return self._node.revision, values
-        return await read_values(self._node, keys, stale=True)
+            return self._member.revision, values
+        return await read_values(self._member, keys, stale=True)
 
     def stored(self, key: bytes) -> StoredEntry | None:
         """Returns a Consul key, assembled from its value, its note and its lock."""
@@ -171,10 +171,10 @@ class KeyIndex:
 
     async def run(self) -> None:
         """Loads the index when it is needed, until canceled."""
-        unsubscribe = self._node.kv.subscribe(self._apply, *self._prefixes)
+        unsubscribe = self._member.kv.subscribe(self._apply, *self._prefixes)
         try:
             while await self._requested.wait():
-                if self._node.clock() >= self._reload_at:
+                if self._member.clock() >= self._reload_at:
                     await self._load()
                 self._requested.clear()
         finally:
@@ -185,7 +185,7 @@ class KeyIndex:
         changed = self._changed = set()
         try:
             for prefix in self._prefixes:
-                async for _, kvs in read_pages(self._node, prefix):
+                async for _, kvs in read_pages(self._member, prefix):
                     for kv in kvs:
                         if kv.key not in changed:
                             self._set(kv.key, kv.SerializeToString())
@@ -230,7 +230,7 @@ class KeyIndex:
     def _drop(self, reload_s: float) -> None:
         self._is_loaded, self._changed = False, None
         self._pairs, self._rows, self._sorted, self._size = {}, {}, SortedKeys(), 0
-        self._reload_at = max(self._reload_at, self._node.clock() + reload_s)
+        self._reload_at = max(self._reload_at, self._member.clock() + reload_s)
 
 
 def _size_of(key: bytes, pair: bytes | None) -> int:

@@ -6,20 +6,20 @@ from functools import partial
 from typing import Final
 
 from kvstore.extensions.consul.model.keys import NOTES, ROOT
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 from kvstore.store.statemachine import BatchAction, BatchItem, Job, StateView
 
 _PAGE_KEYS: Final = 100
 
 
-async def delete_orphaned_notes(node: Node, kv_prefix: bytes) -> None:
+async def delete_orphaned_notes(member: Member, kv_prefix: bytes) -> None:
     """Deletes each note once the value that it was written with has been compacted."""
     last: bytes | None = b""
     while last is not None:
         find = partial(_find_orphans, kv_prefix, last)
-        deletions, last = await node.kv.read_async(find, linearizable=False)
+        deletions, last = await member.kv.read_async(find, linearizable=False)
         if deletions:
-            await node.kv.write_batch_async(deletions)
+            await member.kv.write_batch_async(deletions)
 
 
 def _find_orphans(

@@ -86,7 +86,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.registry.interface import PRINCIPAL, ConflictError, WritePath
-from kvstore.store.node.interface import read_metered
+from kvstore.store.member.interface import read_metered
 from kvstore.store.statemachine import Job, StateView, run
 from kvstore.store.statemachine.auth.acl import Access
 
@@ -127,13 +127,13 @@ class KeyStore:
     """Access to Consul KV entries on one member."""
 
     def __init__(self, context: ServerContext, delays: LockDelays) -> None:
-        self._node = context.node
+        self._member = context.member
         self._writes: WritePath = context.registry.writes
         self._authenticator: HttpAuthenticator = context.authenticator
         self._authorizer = Authorizer(context)
         self._prefix = kv_prefix(context)
         self._delays = delays
-        self.index = KeyIndex(context.node, self._prefix)
+        self.index = KeyIndex(context.member, self._prefix)
 
     # ---- reading ---------------------------------------------------------------------------
 
@@ -148,7 +148,7 @@ class KeyStore:
         """Raises unless the client may read the key or prefix and, with `writing`, write it."""
         if not self._authenticator.enabled:
             return
-        users = self._node.users
+        users = self._member.users
         if self._authorizer.rules is not None:
             if writing:
                 self._authorizer.require("key", key, Access.WRITE_PREFIX if tree else Access.WRITE)
@@ -176,15 +176,15 @@ class KeyStore:
         if (row := index.row(stored_key)) is None:
             return None
         if not row.index:
-            return self._node.revision, MISSING
+            return self._member.revision, MISSING
         result = ConsulResult(body=b"".join([b"[", row.text, b"]"]), index=row.index)
         result.is_current = lambda: index.row(stored_key) is row
-        return self._node.revision, result
+        return self._member.revision, result
 
     async def indexed_tree(self, prefix: bytes, *, retries: int = 2) -> RevisionedResult | None:
         """Like `indexed_key`, for the readable keys with a prefix. Also returns None if they
         change faster than they are rendered."""
-        revision, keys = self._node.revision, self.index.under(self._prefix + prefix)
+        revision, keys = self._member.revision, self.index.under(self._prefix + prefix)
         texts: list[bytes] = []
         size, yield_at = 0, self.index.rendered_bytes + limits.PAGE_BYTES
         for key in keys or []:
@@ -197,7 +197,7 @@ class KeyStore:
                 yield_at = self.index.rendered_bytes + limits.PAGE_BYTES
         if keys is None:
             return None
-        if self._node.revision != revision:  # but most rows have now been rendered
+        if self._member.revision != revision:  # but most rows have now been rendered
             return await self.indexed_tree(prefix, retries=retries - 1) if retries else None
         if (may_read := self._may_read(prefix)) is not _ANY_KEY:
             pairs = time_sliced(zip(keys, texts, strict=True))
@@ -216,7 +216,7 @@ class KeyStore:
             return False
         self._note(operations, None, denied=False)
         if not stale:
-            await self._node.linearize()
+            await self._member.linearize()
         return True
 
     def indexed_reads(self, operations: Sequence[KvOperation]) -> list[bytes] | None:
@@ -254,16 +254,19 @@ class KeyStore:
 
     async def key(self, key: bytes) -> ReadResult:
         """Reads one key from the local state. The result is empty if it does not exist."""
-        parts, node = _parts(self._prefix, key), self._node
+        parts, member = _parts(self._prefix, key), self._member
         revision, values = await self.index.read(parts)
         self.permit(key)  # the read may have caught up with a change to users
         entry, versions = assemble_entry(key, *values).entry, _versions(values)
 
         def is_current() -> bool:
             nonlocal revision
-            if node.revision != revision and _versions(peek_values(node, parts) or []) == versions:
-                revision = node.revision
-            return node.revision == revision
+            if (
+                member.revision != revision
+                and _versions(peek_values(member, parts) or []) == versions
+            ):
+                revision = member.revision
+            return member.revision == revision
 
         return ReadResult(revision, () if entry is None else (entry,), is_current)
 
@@ -277,12 +280,12 @@ class KeyStore:
         end after its first occurrence behind the prefix, and are distinct."""
         start, cut, may_read = self._prefix + prefix, len(self._prefix), self._may_read(prefix)
         if may_read is _ANY_KEY and (keys := self.index.under(start, separator)) is not None:
-            return self._node.revision, [each[cut:] for each in keys]
-        revision, keys = self._node.revision, self.index.under(start)
+            return self._member.revision, [each[cut:] for each in keys]
+        revision, keys = self._member.revision, self.index.under(start)
         if keys is None and separator:
             job = partial(_first_keys, start, separator, may_read)
             revision, keys = await read_metered(
-                self._node.kv, job, copies=limits.RESULT_COPIES, linearizable=False
+                self._member.kv, job, copies=limits.RESULT_COPIES, linearizable=False
             )
         if keys is None:
             meter = result_meter()
@@ -297,9 +300,9 @@ class KeyStore:
         return revision, names
 
     async def _keys(self, start: bytes, meter: ResultMeter) -> tuple[int, list[bytes]]:
-        revision = self._node.revision
+        revision = self._member.revision
         keys: list[bytes] = []
-        async for at, kvs in read_pages(self._node, start, meter, keys_only=True):
+        async for at, kvs in read_pages(self._member, start, meter, keys_only=True):
             revision = at
             keys += [kv.key for kv in kvs]
         return revision, keys
@@ -313,7 +316,7 @@ class KeyStore:
         locks: dict[bytes, StoredValue] = {}
         at = revision
         async for newest, kvs in read_pages(
-            self._node, self._prefix + prefix, meter, revision=revision
+            self._member, self._prefix + prefix, meter, revision=revision
         ):
             at = revision or newest
             if notes is None:
@@ -328,7 +331,7 @@ class KeyStore:
     async def _read_auxiliary(
         self, start: bytes, prefix: bytes, meter: ResultMeter, revision: int
     ) -> dict[bytes, StoredValue]:
-        pages = read_pages(self._node, start + prefix, meter, revision=revision)
+        pages = read_pages(self._member, start + prefix, meter, revision=revision)
         return {kv.key[len(start) :]: stored_value(kv) async for _, kvs in pages for kv in kvs}
 
     # ---- writing -------------------------------------------------------------------------
@@ -345,7 +348,7 @@ class KeyStore:
         `extra` holds further operations to commit in the same transaction. In the results, the
         revision is still `PENDING`. `caught_up` is the result of `prepare_reads`.
         """
-        auth = self._node.users.state
+        auth = self._member.users.state
         denied = self._denied(operations)
         self._note(operations, extra, denied=bool(denied))
         if denied and extra is None:
@@ -359,17 +362,17 @@ class KeyStore:
             nonlocal linearizable
             term = 0
             if "lock" in verbs and not linearizable:
-                term = self._node.cluster.caught_up_term()
+                term = self._member.cluster.caught_up_term()
                 linearizable = not term
             if linearizable and not caught_up:
-                await self._node.linearize()
+                await self._member.linearize()
             if verbs.isdisjoint(RETURNS_VALUE):
                 revision, pending = await self._read_state(operations, None)
             else:
                 meter = result_meter()
                 revision, pending = await meter.build(partial(self._read_state, operations, meter))
             # The read may have caught up with a change to users.
-            if self._node.users.state is not auth and self._denied(operations):
+            if self._member.users.state is not auth and self._denied(operations):
                 raise PERMISSION_DENIED
             outcome = await run_sliced(pending.steps(operations))
             # Other operations have required a permission that includes reading.
@@ -393,7 +396,7 @@ class KeyStore:
             if request is not None:
                 request.fields += self._no_new_delays(operations, revision)
                 commit_revision = await write_encoded(
-                    self._node, b"".join(request.fields), request.cost, term
+                    self._member, b"".join(request.fields), request.cost, term
                 )
                 if commit_revision:
                     return commit_revision, outcome
@@ -468,7 +471,7 @@ class KeyStore:
                 RangeRequest(key=each, range_end=prefix_end(each), limit=1, keys_only=True)
                 for each in prefixes
             ]
-            revision, responses = await read_ranges(self._node, requests, stale=True)
+            revision, responses = await read_ranges(self._member, requests, stale=True)
             values = [stored_value(each.kvs[0]) if each.kvs else None for each in responses]
         else:
             revision, values = await self.index.read(parts)
@@ -478,7 +481,7 @@ class KeyStore:
             id_: session
             for id_ in sessions
             if (record := next(rest)) is not None
-            and not self._node.restored.has_ended(record.lease)
+            and not self._member.restored.has_ended(record.lease)
             and (session := Session.read(record.value)) is not None
         }
         delayed = {key for key in locked if self._delays.is_delayed(key, next(rest))}

@@ -30,7 +30,7 @@ from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.extensions.consul.storage import Ranges, read_ranges, responses
 from kvstore.frontends.http.interface import HttpAuthenticator
 from kvstore.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 
 RevisionedResult = tuple[int, ConsulResult]
 """A revision and the response at that revision. Only a single key's response has an index: its
@@ -45,11 +45,11 @@ class _Scope:
     __slots__ = ("changed", "idle", "responses", "responses_since", "since", "stream", "waiters")
 
     def __init__(
-        self, node: Node, ranges: Ranges, on_ready: Callable[[_Scope], None], waiters: Waiters
+        self, member: Member, ranges: Ranges, on_ready: Callable[[_Scope], None], waiters: Waiters
     ) -> None:
         loop = asyncio.get_running_loop()
         self.waiters = waiters
-        self.since = node.kv.watches.current
+        self.since = member.kv.watches.current
         """The scope has observed every change after this revision."""
         self.changed = 0
         """The revision of the last change."""
@@ -64,7 +64,7 @@ class _Scope:
         def woken() -> None:
             loop.call_soon(on_ready, self)
 
-        self.stream = node.kv.watches.open(woken)
+        self.stream = member.kv.watches.open(woken)
         for key, end in ranges:
             create = WatchCreateRequest(key=key, range_end=end)
             self.stream.request(WatchRequest(create_request=create))
@@ -78,8 +78,8 @@ class _Scope:
 class KeyWatches:
     """Runs one member's blocking queries on keys."""
 
-    def __init__(self, node: Node, authenticator: HttpAuthenticator) -> None:
-        self._node = node
+    def __init__(self, member: Member, authenticator: HttpAuthenticator) -> None:
+        self._member = member
         self._authenticator = authenticator
         self._waker = BatchWaker(limits.WAKEUPS_PER_ITERATION)
         self._scopes: dict[tuple[tuple[bytes, bytes], ...], _Scope] = {}
@@ -125,23 +125,23 @@ class KeyWatches:
 
     def repeatable(self, req: ConsulRequest, revision: int, built: ConsulResult) -> ConsulResult:
         """Returns the response to a request without an index, which the fast path may repeat."""
-        node, result = self._node, built.with_index(built.index or revision)
-        result.is_current = built.is_current or (lambda: node.revision == revision)
+        member, result = self._member, built.with_index(built.index or revision)
+        result.is_current = built.is_current or (lambda: member.revision == revision)
         if req.max_stale_s < math.inf:
-            result.barrier = node.linearize
+            result.barrier = member.linearize
             if req.max_stale_s:
-                result.skips_barrier = partial(may_be_stale, node, req.max_stale_s)
+                result.skips_barrier = partial(may_be_stale, member, req.max_stale_s)
         return result
 
     async def min_revision(self, req: ConsulRequest) -> int:
         """Confirms the leader if necessary, and returns the lowest revision of a valid response."""
-        await confirm_read(self._node, req)
-        return self._node.revision
+        await confirm_read(self._member, req)
+        return self._member.revision
 
     async def confirm_timeout(self, req: ConsulRequest) -> int:
         """Like `min_revision`, after a wait without a change. A member that was cut off during the
         wait must not report that nothing has changed."""
-        return self._node.revision if self._stopped else await self.min_revision(req)
+        return self._member.revision if self._stopped else await self.min_revision(req)
 
     async def shared_result(
         self,
@@ -163,12 +163,12 @@ class KeyWatches:
             for name, value in req.request.query.items()
             if name not in _NON_CACHE_KEY_PARAMS
         }
-        auth = self._node.users.state
+        auth = self._member.users.state
         cache_key = (auth, rules, scope.changed, req.request.path, tuple(sorted(query.items())))
         if scope.responses_since < min_revision:
             # `scope.changed` is no proof that they are current, because a watch can lag.
             scope.responses.clear()
-            scope.responses_since = self._node.revision
+            scope.responses_since = self._member.revision
         task = scope.responses.get(cache_key)
         if task is None:
             task = scope.responses[cache_key] = asyncio.create_task(build())
@@ -179,9 +179,9 @@ class KeyWatches:
         try:
             result = await shielded(task)
         except EtcdError:
-            if auth is self._node.users.state:
+            if auth is self._member.users.state:
                 raise
-        return result if auth is self._node.users.state else await build()
+        return result if auth is self._member.users.state else await build()
 
     def wait_for_change(self, revision: int, ranges: Ranges, wait_s: float) -> Awaitable[bool]:
         """Waits for a change after `revision`. The result is False on timeout."""
@@ -191,7 +191,7 @@ class KeyWatches:
         scope = self._scopes.get(key)
         if scope is None:
             waiters = Waiters(self._waker, partial(self._release, key))
-            scope = self._scopes[key] = _Scope(self._node, ranges, self._on_watch_ready, waiters)
+            scope = self._scopes[key] = _Scope(self._member, ranges, self._on_watch_ready, waiters)
         if scope.changed > revision:
             self._release(key)
             return completed_wait(True)
@@ -217,7 +217,7 @@ class KeyWatches:
                 RangeRequest(key=key, range_end=end, revision=revision, count_only=True),
             )
         try:
-            _, found = await read_ranges(self._node, requests, stale=True)
+            _, found = await read_ranges(self._member, requests, stale=True)
         except EtcdError as error:
             if error == COMPACTED:
                 return True

@@ -57,7 +57,7 @@ class SessionChecks:
     """Ties sessions to the catalog on one member. `run` is its background task."""
 
     def __init__(self, context: ServerContext, view: ConsulView, leases: Leases) -> None:
-        self._member = context.node
+        self._member = context.member
         self._catalog = context.registry.catalog
         self._view = view
         self._leases = leases

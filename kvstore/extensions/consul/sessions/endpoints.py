@@ -38,7 +38,7 @@ from kvstore.frontends.http.interface import Render, ServerContext, offer_callba
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.registry.interface import CONTENDED, PRINCIPAL, note_key, permit_key
-from kvstore.store.node.interface import is_denied
+from kvstore.store.member.interface import is_denied
 from kvstore.store.statemachine import Principal
 
 _ALL_SESSIONS: Final = ((SESSIONS, prefix_end(SESSIONS)),)
@@ -68,7 +68,7 @@ class SessionEndpoints:
         """The node of each recently used session, for renewals while the store is unreadable."""
         self._authorizer = Authorizer(context)
         self._context = context
-        self._node = context.node
+        self._member = context.member
         self._watches = watches
         self._leases = leases
         self.routes = {
@@ -85,16 +85,16 @@ class SessionEndpoints:
         fields = await _body(req)
         session = read_session(fields, agent_of(req, self._context))
         self._authorizer.require("session", session.node)
-        await self._node.restored.wait_for_sessions()
+        await self._member.restored.wait_for_sessions()
         lease_ttl_s = _ttl_s(session.ttl) * limits.SESSION_TTLS or limits.PERMANENT_LEASE_TTL_S
         # The checks are evaluated on the local state, and again after the write has updated it.
         for attempt in range(_CREATE_ATTEMPTS):
-            lease = self._node.leases.new_id()
+            lease = self._member.leases.new_id()
             # Sessions with consecutive prefixes share pages in the store.
             id_ = new_id(lease, (lease & 0xFFFF) << 48 | secrets.randbits(48))
             if attempt:
                 await self._context.registry.catch_up()
-            permit_key(self._node, _key(id_))  # before revealing the status of any check
+            permit_key(self._member, _key(id_))  # before revealing the status of any check
             try:
                 session = await self._checks.admit(session._replace(id=id_))
             except ApiError:
@@ -116,7 +116,7 @@ class SessionEndpoints:
         id_ = req.require_name("session")
         note_key(_key(id_))
         if self._authorizer.rules is None:
-            self._node.users.permit_writing(PRINCIPAL.get(), _key(id_))
+            self._member.users.permit_writing(PRINCIPAL.get(), _key(id_))
         if await self._find(id_):
             await self._leases.revoke(lease_of(req.name))
         return ConsulResult(True)
@@ -133,7 +133,7 @@ class SessionEndpoints:
                 self._authorizer.require("session", node)
             else:
                 await self._find(id_, stale=True)
-        with self._node.renewals.keeping_alive((lease,), PRINCIPAL.get()):
+        with self._member.renewals.keeping_alive((lease,), PRINCIPAL.get()):
             # A session never changes, and the leader decides whether its lease still exists.
             session = await self._find(id_, stale=True) or await self._find(id_)
             if session is None or not await self._leases.renew(lease):
@@ -162,7 +162,7 @@ class SessionEndpoints:
             else:
                 done((lambda: response) if result else None, None)
 
-        (renewal := self._node.renewals.start(lease, principal)).add_done_callback(finished)
+        (renewal := self._member.renewals.start(lease, principal)).add_done_callback(finished)
         return renewal.cancel
 
     async def info(self, req: ConsulRequest) -> ConsulResult:
@@ -187,7 +187,7 @@ class SessionEndpoints:
 
     async def _find(self, id_: str, *, stale: bool = False) -> dict[str, Any] | None:
         """Returns the JSON of a session that the client is about to change, if it exists."""
-        _, (stored,) = await read_values(self._node, [_key(id_)], stale=stale)
+        _, (stored,) = await read_values(self._member, [_key(id_)], stale=stale)
         if (
             self._is_hidden(id_)
             or stored is None
@@ -206,7 +206,7 @@ class SessionEndpoints:
     async def _read(self, req: ConsulRequest, ranges: Ranges, node: str) -> RevisionedResult:
         """Returns the sessions visible to the client, optionally only those of one node."""
         ((key, end),) = ranges
-        revision, result = await read_listing(self._node, RangeRequest(key=key, range_end=end))
+        revision, result = await read_listing(self._member, RangeRequest(key=key, range_end=end))
         sessions = []
         permissions = self._context.authenticator.permissions()
         async for kv in time_sliced(result.kvs):

@@ -17,7 +17,7 @@ from typing import Final
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul.limits import LOCK_DELAY_MAX_S
 from kvstore.extensions.consul.model.keys import LOCKS, StoredValue
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 from kvstore.store.statemachine import LOCK_DELAYS, LostLock
 
 _RETRY_S: Final = 2.0
@@ -26,25 +26,25 @@ _RETRY_S: Final = 2.0
 class LockDelays:
     """One member's lock delays. The caller must also call `run`."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, member: Member) -> None:
+        self._member = member
         self._timers: dict[bytes, tuple[LostLock, float]] = {}
         """Each key's latest delay, and its end on the member's monotonic clock."""
-        node.kv.subscribe(self._on_applied)
+        member.kv.subscribe(self._on_applied)
 
     async def run(self) -> None:
         """Enables the records for locks that an earlier version has granted without them."""
-        while LOCK_DELAYS not in self._node.machine.features:
+        while LOCK_DELAYS not in self._member.machine.features:
             await asyncio.sleep(_RETRY_S)
             with suppress(EtcdError):
-                if await self._node.kv.read_async(
+                if await self._member.kv.read_async(
                     lambda view: view.keys(LOCKS, 1), linearizable=False
                 ):
                     await self.enable()
 
     async def enable(self) -> None:
         """Enables the records. Raises EtcdError without a quorum."""
-        await self._node.maintenance.features.demand(LOCK_DELAYS)
+        await self._member.maintenance.features.demand(LOCK_DELAYS)
 
     def is_delayed(self, key: bytes, record: StoredValue | None) -> bool:
         """Returns whether a key's lock delay is still running."""
@@ -55,15 +55,15 @@ class LockDelays:
         if (timer := self._timers.get(key)) is None:
             return False
         lost, ends_at = timer
-        return self._node.clock() < ends_at and (record is not None or not lost.is_stored)
+        return self._member.clock() < ends_at and (record is not None or not lost.is_stored)
 
     def _on_applied(self, _changes: object) -> None:
-        for lost in self._node.machine.lost_locks:
+        for lost in self._member.machine.lost_locks:
             self._start(lost)
 
     def _start(self, lost: LostLock) -> None:
         if lost.key not in self._timers or self._timers[lost.key][0].revision < lost.revision:
-            self._timers[lost.key] = lost, self._node.clock() + lost.delay_ns / 1e9
+            self._timers[lost.key] = lost, self._member.clock() + lost.delay_ns / 1e9
             # A record that outlives its timer would start another.
             retain_s = lost.delay_ns / 1e9 + LOCK_DELAY_MAX_S
             asyncio.get_running_loop().call_later(retain_s, self._discard, lost)

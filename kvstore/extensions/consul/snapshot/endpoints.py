@@ -43,7 +43,7 @@ class SnapshotEndpoints:
 
     def __init__(self, context: ServerContext, node_keys: NodeKeys) -> None:
         self._context = context
-        self._node = context.node
+        self._member = context.member
         self._node_keys = node_keys
         self._busy = False
         self._applying: asyncio.Task[ApiError | None] | None = None
@@ -75,10 +75,10 @@ class SnapshotEndpoints:
         note_kind(READ)
         self._require_management()
         with self._exclusive():
-            await confirm_read(self._node, req)
-            revision, term = self._node.revision, self._node.term
+            await confirm_read(self._member, req)
+            revision, term = self._member.revision, self._member.term
             records = await self._encoded_records(revision)
-            now_ms = self._node.wall_ms()
+            now_ms = self._member.wall_ms()
             archive = await asyncio.to_thread(write_archive, records, revision, term, now_ms)
         self._require_management()
         return ConsulResult(body=archive, index=revision, content_type="application/x-gzip")
@@ -86,7 +86,7 @@ class SnapshotEndpoints:
     async def _encoded_records(self, revision: int) -> list[bytes]:
         records: list[bytes] = []
         size = 0
-        reader = StateReader(self._node, kv_prefix(self._context), revision)
+        reader = StateReader(self._member, kv_prefix(self._context), revision)
         async for stored in reader.records():
             if stored.ephemeral:
                 continue
@@ -106,7 +106,7 @@ class SnapshotEndpoints:
             restore = Restore(self._context, self._node_keys)
             try:
                 archive = await req.body(limits.SNAPSHOT_ARCHIVE_BYTES_MAX)
-                await restore.plan(await _parse(archive, self._node.config.max_request_bytes))
+                await restore.plan(await _parse(archive, self._member.config.max_request_bytes))
             except ValidationError as error:
                 raise ApiError(HTTPStatus.BAD_REQUEST, f"nothing was restored: {error}") from None
             self._require_management()

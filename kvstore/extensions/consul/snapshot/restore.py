@@ -47,7 +47,7 @@ from kvstore.registry.interface import (
     deregistered,
     encrypt_checks,
 )
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem
 
 Records = dict[tuple[bytes, bytes], Record]
@@ -70,7 +70,7 @@ class Restore:
     """One restore. Call `plan`, then `apply`."""
 
     def __init__(self, context: ServerContext, node_keys: NodeKeys) -> None:
-        self._node = context.node
+        self._member = context.member
         self._catalog = context.registry.catalog
         self._writes = context.registry.writes
         self._node_keys = node_keys
@@ -88,12 +88,12 @@ class Restore:
         """Determines the changes, consuming `saved`. Raises `ValidationError` or `EtcdError`."""
         await self._catalog.catch_up()
         await self._node_keys.wait_ready()
-        self._revision = self._node.revision
+        self._revision = self._member.revision
         query_names = {
             _query_name(each) async for each in time_sliced(saved.values()) if each.kind == QUERY
         } - {""}
         obsolete: list[Record] = []
-        reader = StateReader(self._node, self._prefixes[KEY], self._revision)
+        reader = StateReader(self._member, self._prefixes[KEY], self._revision)
         async for current, ephemeral, locked in reader.records():
             identity = (current.kind, current.name)
             desired = saved.get(identity)
@@ -108,7 +108,7 @@ class Restore:
             self._check_writable(record)
             cost += self._size(record)
             self._changes[record.kind].append(_Change(record))
-        if cost and not self._node.maintenance.quota.has_room_for(cost):
+        if cost and not self._member.maintenance.quota.has_room_for(cost):
             raise ValidationError(
                 f"the snapshot needs about {cost} bytes, which exceeds the free storage quota; "
                 "delete keys, compact the store or raise --quota-backend-bytes"
@@ -118,7 +118,7 @@ class Restore:
             self._changes[record.kind].append(_Change(record, delete=True))
 
     def _check_writable(self, record: Record) -> None:
-        if self._size(record) > self._node.config.max_request_bytes:
+        if self._size(record) > self._member.config.max_request_bytes:
             raise ValidationError(
                 f"the snapshot's {record.kind.decode()} {key_text(record.name[:200])!r} needs a "
                 f"request of {self._size(record)} bytes; raise --max-request-bytes"
@@ -149,7 +149,7 @@ class Restore:
                         self.skipped += not await write_batch((change,))
 
     def _batches(self, changes: Sequence[_Change]) -> Iterator[list[_Change]]:
-        max_bytes = min(limits.RESTORE_BATCH_BYTES, self._node.config.max_request_bytes)
+        max_bytes = min(limits.RESTORE_BATCH_BYTES, self._member.config.max_request_bytes)
         batch: list[_Change] = []
         size = 0
         for change in changes:
@@ -174,7 +174,7 @@ class Restore:
                 note = note_of(ConsulEntry(record.name, b"", record.flags, record.lock_index))
                 key = NOTES + record.name
                 request.success.append(put_op(key, note) if note and not delete else delete_op(key))
-        return bool(await write(self._node, request))
+        return bool(await write(self._member, request))
 
     def _has_live_agent(self, name: str) -> bool:
         node = self._node_keys.nodes.get(name)
@@ -225,9 +225,9 @@ class Restore:
             if not change.delete:
                 for check in leased_checks(saved):
                     await self._node_keys.report(node_of(saved), check.id, check.ttl_s)
-                written = await replace_entry(self._node, entry, self._restored(saved))
+                written = await replace_entry(self._member, entry, self._restored(saved))
             elif entry is not None:
-                written = await _submit(self._node, _deletion(entry, _REMOVED))
+                written = await _submit(self._member, _deletion(entry, _REMOVED))
             else:
                 return
             await self._catalog.catch_up()
@@ -238,13 +238,13 @@ class Restore:
 
     def _restored(self, saved: Instance) -> Instance:
         """Returns the instance to store, with a new lease."""
-        now_ms = self._node.wall_ms()
+        now_ms = self._member.wall_ms()
         heartbeat = heartbeat_check(saved, definitions_of(saved))
         if saved.silent and heartbeat:
             # The new lease must not make an expired check pass.
             saved = after_check_update(saved, heartbeat, "critical", EXPIRED, now_ms)
-        lease = self._node.leases.new_id() if saved.ttl_s else 0
-        saved = encrypt_checks(saved, self._node.users.state.check_key)
+        lease = self._member.leases.new_id() if saved.ttl_s else 0
+        saved = encrypt_checks(saved, self._member.users.state.check_key)
         return saved.changed(_RESTORED, now_ms, lease=lease, stale=False)
 
 
@@ -269,7 +269,7 @@ def _query_name(record: Record) -> str:
 # as a registration does.
 
 
-async def replace_entry(node: Node, entry: CatalogEntry | None, instance: Instance) -> bool:
+async def replace_entry(member: Member, entry: CatalogEntry | None, instance: Instance) -> bool:
     """Replaces `entry` and its lease in one revision, granting the instance's lease if it has one.
     Returns False if the stored instance is no longer `entry`."""
     put = BatchItem(
@@ -283,8 +283,8 @@ async def replace_entry(node: Node, entry: CatalogEntry | None, instance: Instan
     )
     if entry is not None and entry.lease and not instance.lease:
         create = put._replace(expected_mod=ABSENT)
-        return await _submit(node, _deletion(entry, instance.reason), create)
-    return await _submit(node, put)
+        return await _submit(member, _deletion(entry, instance.reason), create)
+    return await _submit(member, put)
 
 
 def _deletion(entry: CatalogEntry, reason: Reason) -> BatchItem:
@@ -292,6 +292,6 @@ def _deletion(entry: CatalogEntry, reason: Reason) -> BatchItem:
     return BatchItem(key, entry.revision, BatchAction.DELETE, reason=reason.line)
 
 
-async def _submit(node: Node, *items: BatchItem) -> bool:
-    result = await node.kv.write_batch_async(items, principal=PRINCIPAL.get())
+async def _submit(member: Member, *items: BatchItem) -> bool:
+    result = await member.kv.write_batch_async(items, principal=PRINCIPAL.get())
     return all(each.failure == BatchFailure.NONE for each in result.outcomes)

@@ -35,7 +35,7 @@ from kvstore.model.interface import (
     split_key,
 )
 from kvstore.registry.interface import decrypt_checks
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 
 PREFIXES: Final = {
     QUERY: QUERIES,
@@ -59,8 +59,8 @@ class StoredRecord(NamedTuple):
 class StateReader:
     """Reads Consul's data at one revision, in pages."""
 
-    def __init__(self, node: Node, kv_prefix: bytes, revision: int) -> None:
-        self._node = node
+    def __init__(self, member: Member, kv_prefix: bytes, revision: int) -> None:
+        self._member = member
         self._kv_prefix = kv_prefix
         self._revision = revision
 
@@ -82,7 +82,7 @@ class StateReader:
 
     def _decrypted(self, record: Record) -> Record:
         """Decrypts the secrets of a service's checks, because another cluster lacks the key."""
-        if record.kind == SERVICE and (key := self._node.users.state.check_key):
+        if record.kind == SERVICE and (key := self._member.users.state.check_key):
             with suppress(ValidationError):
                 stored = instance_in(record)
                 if (instance := decrypt_checks(stored, key)) is not stored:
@@ -90,7 +90,7 @@ class StateReader:
         return record
 
     async def _values(self, prefix: bytes) -> AsyncIterator[tuple[bytes, StoredValue]]:
-        async for _, kvs in read_pages(self._node, prefix, revision=self._revision):
+        async for _, kvs in read_pages(self._member, prefix, revision=self._revision):
             async for kv in time_sliced(kvs):
                 yield kv.key[len(prefix) :], stored_value(kv)
 

@@ -23,7 +23,7 @@ from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, PLANS_PREFIX
 from kvstore.extensions.mesh.quotas.records import Plan
 from kvstore.frontends.grpc.interface import Call, UnaryResult
 from kvstore.pb.authorization_pb2 import CheckRequest
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 
 FAIL_FAST_S: Final = 0.2
 """After the leader could not be reached, requests that need a grant fail immediately for this
@@ -60,12 +60,12 @@ class Authorizer:
     """Authorizes gateway requests on one member."""
 
     def __init__(
-        self, node: Node, index: PlanIndex, request_grant: Callable[[Account], None]
+        self, member: Member, index: PlanIndex, request_grant: Callable[[Account], None]
     ) -> None:
         """`request_grant` requests a grant for an account and later calls `on_grant`,
         `on_unknown_client` or `on_no_leader`."""
-        self._clock = node.clock
-        self._wall_ms = node.wall_ms
+        self._clock = member.clock
+        self._wall_ms = member.wall_ms
         self._request_grant = request_grant
         self.index = index
         self.accounts: dict[str, Account] = {}

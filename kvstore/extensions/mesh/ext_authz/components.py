@@ -10,20 +10,20 @@ from kvstore.extensions.mesh.ext_authz.usage_recorder import UsageRecorder
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX
 from kvstore.registry.interface import Catalog
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 
 
 class QuotaComponents:
     """The quota components of one member."""
 
-    def __init__(self, node: Node, catalog: Catalog) -> None:
+    def __init__(self, member: Member, catalog: Catalog) -> None:
         index = PlanIndex()
         self.authorizer = Authorizer(
-            node, index, lambda account: self.grant_client.request_grant(account)
+            member, index, lambda account: self.grant_client.request_grant(account)
         )
-        self.grant_client: GrantClient = GrantClient(node, self.authorizer)
-        self.grant_server = GrantServer(node, catalog, index)
-        self.usage_recorder = UsageRecorder(node, self.authorizer)
+        self.grant_client: GrantClient = GrantClient(member, self.authorizer)
+        self.grant_server = GrantServer(member, catalog, index)
+        self.usage_recorder = UsageRecorder(member, self.authorizer)
         self._index_sync = PlanIndexSync(catalog, index, self._changed)
 
     async def open(self) -> None:

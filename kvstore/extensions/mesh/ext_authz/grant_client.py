@@ -18,7 +18,7 @@ from kvstore.errors import NO_LEADER, NOT_PRIMARY_LESSOR, TIMEOUT, Code, EtcdErr
 from kvstore.extensions.mesh.ext_authz.account import Account
 from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
 from kvstore.extensions.mesh.quotas.ledger import Grant
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 
 GRANT_WAIT_S: Final = 0.4
 """Maximum time that a request waits for a grant."""
@@ -45,9 +45,9 @@ METHOD: Final = "gateway_grants"
 class GrantClient:
     """Obtains grants for the clients of one member."""
 
-    def __init__(self, node: Node, authorizer: Authorizer) -> None:
+    def __init__(self, member: Member, authorizer: Authorizer) -> None:
         """`authorizer` receives the result of each grant request."""
-        self._node = node
+        self._member = member
         self._authorizer = authorizer
         self._queued: list[Account] = []
         self._retries = 0
@@ -74,7 +74,7 @@ class GrantClient:
             self._tasks.spawn(self._request_grants(accounts[start : start + GRANT_BATCH_SIZE]))
 
     async def _request_grants(self, accounts: Sequence[Account]) -> None:
-        now = self._node.clock()
+        now = self._member.clock()
         # Return any allowance left over from an expired window.
         returned = [each for account in accounts for each in _returned(account, now)]
         received = False
@@ -104,12 +104,12 @@ class GrantClient:
 
     async def _send(self, request: list[Any]) -> tuple[float, Any]:
         """Sends a grant request. Returns the time at which it was sent and the response."""
-        started_at = self._node.clock()
-        lost_at = self._lost_at if self._lost_in == self._node.term else started_at
+        started_at = self._member.clock()
+        lost_at = self._lost_at if self._lost_in == self._member.term else started_at
         if result := await self._try(request, max(started_at + GRANT_WAIT_S, lost_at + ELECTION_S)):
             return result
-        if self._lost_in != self._node.term:
-            self._lost_in, self._lost_at = self._node.term, started_at
+        if self._lost_in != self._member.term:
+            self._lost_in, self._lost_at = self._member.term, started_at
         self._retries += 1
         try:
             return await self._retry(request, started_at)
@@ -124,11 +124,11 @@ class GrantClient:
         Gives up after about one election, because another member may know a leader and the gateway
         still has time to try it.
         """
-        node, elected_at = self._node, self._lost_at + ELECTION_S
+        member, elected_at = self._member, self._lost_at + ELECTION_S
         while True:
-            timeout_s = GRANT_WAIT_S if node.leader_id else LEADERLESS_S
+            timeout_s = GRANT_WAIT_S if member.leader_id else LEADERLESS_S
             deadline = max(started_at + timeout_s, elected_at)
-            if node.clock() >= deadline:
+            if member.clock() >= deadline:
                 raise NO_LEADER
             await asyncio.sleep(RETRY_DELAY_S)
             if result := await self._try(request, deadline):
@@ -137,7 +137,7 @@ class GrantClient:
     async def _try(self, request: list[Any], deadline: float) -> tuple[float, Any] | None:
         """Sends the request to the leader once. Returns None if there is no leader or it does not
         respond."""
-        now, leader = self._node.clock(), self._node.leader_id
+        now, leader = self._member.clock(), self._member.leader_id
         if not leader:
             return None
         self.request_count += 1
@@ -159,10 +159,10 @@ class GrantClient:
         A leader with a slow disk has already reserved the grant, so a repeated request would
         consume the quota again. For the same reason, a grant that comes in late is returned.
         """
-        node = self._node
-        task = self._tasks.spawn(node.peer_rpc.call(leader, METHOD, request, LATE_GRANT_S))
+        member = self._member
+        task = self._tasks.spawn(member.peer_rpc.call(leader, METHOD, request, LATE_GRANT_S))
         while not (await asyncio.wait((task,), timeout=GRANT_TIMEOUT_S))[0]:
-            if node.leader_id != leader or node.clock() >= deadline:
+            if member.leader_id != leader or member.clock() >= deadline:
                 task.add_done_callback(partial(self._return_late_grant, request[0]))
                 raise TIMEOUT
         return task.result()
@@ -192,7 +192,7 @@ class GrantClient:
 
     def _sweep(self) -> None:
         self._sweep_timer = None
-        now = self._node.clock()
+        now = self._member.clock()
         accounts, self._with_allowance = self._with_allowance, {}
         returned = [each for it in accounts.values() for each in _returned(it, now)]
         if returned:
@@ -205,8 +205,8 @@ class GrantClient:
         grant too much."""
         for start in range(0, len(returned), GRANT_BATCH_SIZE):
             request = [[], returned[start : start + GRANT_BATCH_SIZE]]
-            if leader := self._node.leader_id:
-                await self._node.peer_rpc.try_call(leader, METHOD, request, GRANT_TIMEOUT_S)
+            if leader := self._member.leader_id:
+                await self._member.peer_rpc.try_call(leader, METHOD, request, GRANT_TIMEOUT_S)
 
     async def close(self) -> None:
         """Returns all allowance because the member is shutting down."""

@@ -19,7 +19,7 @@ from kvstore.extensions.mesh.quotas.ledger import Ledger, Starts
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, client_key, quota_key
 from kvstore.extensions.mesh.quotas.records import Limit
 from kvstore.registry.interface import Catalog
-from kvstore.store.node.interface import MALFORMED_REQUEST, Node
+from kvstore.store.member.interface import MALFORMED_REQUEST, Member
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchFailure, BatchItem
 
 WRITE_BATCH_SIZE: Final = 1_000
@@ -54,8 +54,8 @@ def _count(value: Any) -> int:
 class GrantServer:
     """Issues grants while this member is the leader."""
 
-    def __init__(self, node: Node, catalog: Catalog, index: PlanIndex) -> None:
-        self._node = node
+    def __init__(self, member: Member, catalog: Catalog, index: PlanIndex) -> None:
+        self._member = member
         self._catalog = catalog
         self._index = index
         self._ledger = Ledger(1)
@@ -74,7 +74,7 @@ class GrantServer:
         for name, starts, calls in returned:
             if name.partition("/")[0] in self._index.clients:
                 ledger.give_back(name, starts, calls)
-        now_ms = self._node.wall_ms()
+        now_ms = self._member.wall_ms()
         grants: list[Any] = []
         granted: list[str] = []
         for name, calls in needs:
@@ -91,7 +91,7 @@ class GrantServer:
             await shielded(self._write_soon())
         if ledger.due:
             self._write_soon()
-        if ledger is not self._ledger or not self._node.is_leader:
+        if ledger is not self._ledger or not self._member.is_leader:
             raise NOT_PRIMARY_LESSOR
         return grants
 
@@ -107,18 +107,18 @@ class GrantServer:
     async def _open(self) -> Ledger:
         """Returns the ledger of the current term. The first call in a term waits until all earlier
         writes are applied."""
-        node = self._node
+        member = self._member
         async with self._opening:
-            if not node.is_leader:
+            if not member.is_leader:
                 raise NOT_PRIMARY_LESSOR
-            if self._term != node.term:
-                term = node.term
-                await node.linearize()
+            if self._term != member.term:
+                term = member.term
+                await member.linearize()
                 await self._catalog.wait_in_sync()
-                if term != node.term or not node.is_leader:
+                if term != member.term or not member.is_leader:
                     raise NOT_PRIMARY_LESSOR
                 self._ledger, self._term = Ledger(1, self._stored), term
-            self._ledger.members = 1 + len(node.cluster.remote_members)
+            self._ledger.members = 1 + len(member.cluster.remote_members)
         return self._ledger
 
     def _stored(self, name: str) -> bytes:
@@ -171,7 +171,7 @@ class GrantServer:
         """Writes the quota keys. A full database does not block requests, but a new leader may then
         grant some quota twice."""
         try:
-            result = await self._node.kv.write_batch_async(items, if_term=self._term)
+            result = await self._member.kv.write_batch_async(items, if_term=self._term)
         except EtcdError as error:
             if error not in (NO_SPACE, DISK_SPACE_LOW):
                 raise

@@ -38,7 +38,7 @@ class QuotaService(Collector):
     """Handles Check requests from gateways and grant requests from other members."""
 
     def __init__(self, registry: RegistryService, api: GrpcApi) -> None:
-        self._node = registry.node
+        self._member = registry.member
         self._catalog = registry.catalog
         self._interceptors = api.interceptors
         self._table = api.table
@@ -46,7 +46,7 @@ class QuotaService(Collector):
         self._opening = asyncio.Lock()
         self._preload_task: asyncio.Task[QuotaComponents] | None = None
         self._authenticator = api.authenticator
-        self._node.cluster.register_rpc(_GRANTS, self._grant)
+        self._member.cluster.register_rpc(_GRANTS, self._grant)
         gateway = api.parts.get(GatewayService)
         assert gateway is not None
         gateway.write_usage = self._write_usage
@@ -67,7 +67,7 @@ class QuotaService(Collector):
         """Handles a Check request. Any authenticated user may call it, because the request must
         include an API key. An outdated JWT is accepted while its user exists, or a change to any
         user would interrupt the gateways' traffic."""
-        if (stale := self._node.maintenance.staleness.credential_error) is not None:
+        if (stale := self._member.maintenance.staleness.credential_error) is not None:
             raise stale
         if self._authenticator.auth.enabled:
             self._interceptors.require_user(call.principal)
@@ -91,7 +91,7 @@ class QuotaService(Collector):
         await self._catalog.wait_ready()
         async with self._opening:
             if self._components is None:
-                components = QuotaComponents(self._node, self._catalog)
+                components = QuotaComponents(self._member, self._catalog)
                 await components.open()
                 self._components = components
         return self._components

@@ -17,7 +17,7 @@ from kvstore.extensions.mesh.quotas.records import DAY_MS, HOUR_MS
 from kvstore.extensions.mesh.quotas.usage import add, day_of
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 from kvstore.store.statemachine import (
     ABSENT,
     BatchAction,
@@ -51,8 +51,8 @@ class UsageRecorder:
     """Persists one member's usage counters. All members add to the same keys with
     compare-and-swap."""
 
-    def __init__(self, node: Node, authorizer: Authorizer) -> None:
-        self._node = node
+    def __init__(self, member: Member, authorizer: Authorizer) -> None:
+        self._member = member
         self._authorizer = authorizer
         self._lock = asyncio.Lock()
         self._task = asyncio.get_running_loop().create_task(self._run())
@@ -60,7 +60,7 @@ class UsageRecorder:
     async def _run(self) -> None:
         while True:
             # Requests are attributed to the hour in which they are persisted.
-            to_hour_s = (HOUR_MS - self._node.wall_ms() % HOUR_MS) / 1000
+            to_hour_s = (HOUR_MS - self._member.wall_ms() % HOUR_MS) / 1000
             await asyncio.sleep(min(USAGE_S, max(1.0, to_hour_s - 1.0)))
             try:
                 await self.write()
@@ -86,7 +86,7 @@ class UsageRecorder:
                     for account in self._authorizer.accounts.values()
                     if (usage := _pending_usage(account))
                 ]
-                now_ms = self._node.wall_ms()
+                now_ms = self._member.wall_ms()
                 for start in range(0, len(pending), USAGE_SLICE):
                     await self._write(pending[start : start + USAGE_SLICE], now_ms)
                 self._drop_deleted_clients()
@@ -98,7 +98,7 @@ class UsageRecorder:
         day, hour = day_of(now_ms), now_ms % DAY_MS // HOUR_MS
         for _ in range(USAGE_ATTEMPTS):
             keys = [usage_key(day, each.account.client) for each in pending]
-            stored = await self._node.kv.read_async(partial(_read, keys), linearizable=True)
+            stored = await self._member.kv.read_async(partial(_read, keys), linearizable=True)
             items = [
                 BatchItem(
                     key,
@@ -109,7 +109,7 @@ class UsageRecorder:
                 for key, before, each in zip(keys, stored, pending, strict=True)
             ]
             try:
-                result = await self._node.kv.write_batch_async(items)
+                result = await self._member.kv.write_batch_async(items)
             except EtcdError as error:
                 if not error.outcome_known:
                     # Undercounting is better than counting twice.

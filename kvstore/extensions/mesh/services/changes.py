@@ -46,7 +46,7 @@ from kvstore.model.interface import MESH_PREFIX
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.pb import rpc_pb2
 from kvstore.registry.interface import Catalog, StoredKey
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 from kvstore.store.statemachine import UserPermissions
 
 _ROUTE_KINDS: Final = ("VirtualService", "Route", "Gateway")
@@ -62,9 +62,9 @@ class MeshChanges:
     """Handles the Apply and Delete RPCs."""
 
     def __init__(
-        self, node: Node, catalog: Catalog, config: MeshConfigSource, threads: FairExecutor
+        self, member: Member, catalog: Catalog, config: MeshConfigSource, threads: FairExecutor
     ) -> None:
-        self._node = node
+        self._member = member
         self._catalog = catalog
         self._config = config
         self._threads = threads
@@ -90,7 +90,9 @@ class MeshChanges:
 
         keys = [each.resource.key for each in loaded.resources]
         revision = await self._change(call, keys, decide, writes=not request.dry_run)
-        readable = await readable_by(self._catalog, self._config, self._node.users, call.principal)
+        readable = await readable_by(
+            self._catalog, self._config, self._member.users, call.principal
+        )
         return await self._threads.run(lambda: _apply_response(revision, steps, loaded, readable))
 
     async def delete(self, request: pb.DeleteRequest, call: Call) -> pb.DeleteResponse:
@@ -110,7 +112,7 @@ class MeshChanges:
             deleted[:] = [key for key in keys if current[key] is not None]
             for key in named:
                 if current[key] is None:
-                    raise resource_not_found(self._node.users, call.principal, self._catalog, key)
+                    raise resource_not_found(self._member.users, call.principal, self._catalog, key)
             return dict.fromkeys(deleted)
 
         revision = await self._change(call, keys, decide)
@@ -134,7 +136,7 @@ class MeshChanges:
         """Adds the errors of routes that conflict with each other or with stored ones."""
         if not any(each.resource.kind.endswith(_ROUTE_KINDS) for each in loaded.resources):
             return loaded
-        stored = await readable_by(self._catalog, self._config, self._node.users, call.principal)
+        stored = await readable_by(self._catalog, self._config, self._member.users, call.principal)
         found = await self._threads.run(
             lambda: conflicts(loaded.resources, stored.resources, stored.domain)
         )
@@ -145,7 +147,7 @@ class MeshChanges:
         if not has_later_kinds(loaded):
             return loaded
         await self._catalog.catch_up()
-        permissions = self._node.users.permissions(call.principal)
+        permissions = self._member.users.permissions(call.principal)
         stored = dict(self._catalog.table(MESH_PREFIX).by_key)
         return await self._threads.run(
             lambda: without_denied(loaded, permissions, stored, writes=writes)
@@ -173,7 +175,7 @@ class MeshChanges:
                 return self._catalog.revision
             if before is not None:
                 raise _contended(before, current)
-            permissions = self._node.users.permissions(call.principal)
+            permissions = self._member.users.permissions(call.principal)
             if permissions is not None:
                 await self._threads.run(partial(_check_slices, permissions, current, values))
             revision = await self._write(call, current, values)
@@ -186,10 +188,10 @@ class MeshChanges:
     ) -> CurrentResources:
         """Reads the resources linearizably. Raises unless the caller has permission for the
         change."""
-        await self._node.linearize()
+        await self._member.linearize()
         await self._catalog.wait_ready()
         await self._catalog.wait_in_sync()
-        users = self._node.users
+        users = self._member.users
         for key in keys:
             users.permit_range(call.principal, key, b"")
             if writes:
@@ -201,14 +203,14 @@ class MeshChanges:
         """Writes the new values. Returns the revision, or 0 if a resource was modified
         concurrently."""
         request = await self._threads.run(partial(_transaction, current, values))
-        limit = self._node.config.max_request_bytes
+        limit = self._member.config.max_request_bytes
         if request.ByteSize() > limit:
             raise EtcdError(
                 Code.INVALID_ARGUMENT,
                 f"mesh: the resources total {request.ByteSize()} bytes, which exceeds the limit "
                 f"of {limit} (--max-request-bytes); apply them in smaller batches",
             )
-        response = await AsyncKV(self._node, call).store(request)
+        response = await AsyncKV(self._member, call).store(request)
         return int(response.header.revision) if response.succeeded else 0
 
 

@@ -67,7 +67,7 @@ from kvstore.model.interface import ValidationError
 from kvstore.pb import gateway_pb2 as pb
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.security.interface import digest_of, new_secret
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 
 OVERLAP_MAX_MS: Final = 365 * 86_400_000
 """Maximum time that an old key stays valid after rotation."""
@@ -94,12 +94,12 @@ class GatewayService(GrpcService):
     path = "/kvstore.gateway.v1.Gateway/"
     error_prefix = "gateway"
 
-    def __init__(self, node: Node, interceptors: Interceptors, members: MemberBarrier) -> None:
-        super().__init__(node, interceptors)
+    def __init__(self, member: Member, interceptors: Interceptors, members: MemberBarrier) -> None:
+        super().__init__(member, interceptors)
         self._members = members
         self.write_usage: Callable[[], Awaitable[None]] | None = None
         """Flushes this member's usage counters to the store. Set by the quota service."""
-        node.cluster.register_rpc(_FLUSH_METHOD, self._flush_usage)
+        member.cluster.register_rpc(_FLUSH_METHOD, self._flush_usage)
 
     async def _flush_usage(self, _request: object = None) -> bool:
         if self.write_usage is not None:
@@ -127,7 +127,7 @@ class GatewayService(GrpcService):
     @rpc("ListPlans")
     async def _list_plans(self, _request: pb.ListPlansRequest, call: Call) -> pb.ListPlansResponse:
         response = pb.ListPlansResponse()
-        store = AsyncKV(self._node, call)
+        store = AsyncKV(self._member, call)
         async for plan in _decoded(store, PLANS_PREFIX, decode_plan, response.problems):
             response.plans.append(_plan_message(plan))
         return response
@@ -135,7 +135,7 @@ class GatewayService(GrpcService):
     @rpc("DeletePlan")
     async def _delete_plan(self, request: pb.DeletePlanRequest, call: Call) -> bytes:
         name = read_plan_name(request.name)
-        store = AsyncKV(self._node, call)
+        store = AsyncKV(self._member, call)
         before = await store.range(rpc_pb2.RangeRequest(key=plan_key(name)))
         if not before.kvs:
             raise _plan_not_found(name)
@@ -161,10 +161,10 @@ class GatewayService(GrpcService):
     @rpc("CreateKey")
     async def _create_key(self, request: pb.CreateKeyRequest, call: Call) -> pb.CreateKeyResponse:
         name, plan = read_client_name(request.client), read_plan_name(request.plan)
-        store = AsyncKV(self._node, call)
+        store = AsyncKV(self._member, call)
         await _require_plan(store, plan)
         secret = new_secret()
-        key = ApiKey(digest_of(secret), self._node.wall_ms())
+        key = ApiKey(digest_of(secret), self._member.wall_ms())
         unconfirmed = await self._write(call, _put_client_txn(Client(name, plan, (key,)), 0))
         if unconfirmed is None:
             await _require_plan(store, plan)
@@ -175,8 +175,8 @@ class GatewayService(GrpcService):
     async def _import_key(self, request: pb.ImportKeyRequest, call: Call) -> pb.ImportKeyResponse:
         name, plan = read_client_name(request.client), read_plan_name(request.plan)
         digest = digest_of(read_api_key(request.key))
-        client = Client(name, plan, (ApiKey(digest, self._node.wall_ms()),))
-        store = AsyncKV(self._node, call)
+        client = Client(name, plan, (ApiKey(digest, self._member.wall_ms()),))
+        store = AsyncKV(self._member, call)
         for _ in range(_ATTEMPTS):
             await _require_plan(store, plan)
             before = await store.range(rpc_pb2.RangeRequest(key=client_key(name)))
@@ -199,8 +199,8 @@ class GatewayService(GrpcService):
     @rpc("ListKeys")
     async def _list_keys(self, _request: pb.ListKeysRequest, call: Call) -> pb.ListKeysResponse:
         response = pb.ListKeysResponse()
-        now_ms = self._node.wall_ms()
-        store = AsyncKV(self._node, call)
+        now_ms = self._member.wall_ms()
+        store = AsyncKV(self._member, call)
         async for client in _decoded(store, CLIENTS_PREFIX, decode_client, response.problems):
             message = response.clients.add(name=client.name, plan=client.plan)
             for key in client.keys:
@@ -213,7 +213,7 @@ class GatewayService(GrpcService):
         self, request: pb.ChangePlanRequest, call: Call
     ) -> pb.ChangePlanResponse:
         plan = read_plan_name(request.plan)
-        await _require_plan(AsyncKV(self._node, call), plan)
+        await _require_plan(AsyncKV(self._member, call), plan)
         unconfirmed, _ = await self._change(call, request.client, lambda it: it._replace(plan=plan))
         return pb.ChangePlanResponse(silent_members=unconfirmed)
 
@@ -222,7 +222,7 @@ class GatewayService(GrpcService):
         if not 0 <= request.overlap_ms <= OVERLAP_MAX_MS:
             raise ValidationError("the key overlap must be between 0 s and 365 days")
         secret = new_secret()
-        now_ms = self._node.wall_ms()
+        now_ms = self._member.wall_ms()
         until_ms = now_ms + request.overlap_ms
 
         def change(client: Client) -> Client:
@@ -271,11 +271,11 @@ class GatewayService(GrpcService):
         for _ in range(_ATTEMPTS):
             revision, index = await self._read_index(call)
             write, response = await asyncio.to_thread(
-                _plan_apply, request, index, revision, self._node.wall_ms()
+                _plan_apply, request, index, revision, self._member.wall_ms()
             )
             if request.dry_run or not write.success:
                 return response
-            if write.ByteSize() > self._node.config.max_request_bytes:
+            if write.ByteSize() > self._member.config.max_request_bytes:
                 raise ValidationError(
                     "the change is too large for one request; split the file and apply each part"
                 )
@@ -288,7 +288,7 @@ class GatewayService(GrpcService):
     async def _read_index(self, call: Call) -> tuple[int, PlanIndex]:
         """Reads all plans and clients. Returns them with a revision, and they are current if none
         was modified after it."""
-        store, index = AsyncKV(self._node, call), PlanIndex()
+        store, index = AsyncKV(self._member, call), PlanIndex()
         first = await store.range(rpc_pb2.RangeRequest(key=PLANS_PREFIX))
         for prefix in (PLANS_PREFIX, CLIENTS_PREFIX):
             async for kv in store.scan_prefix(prefix, _PAGE):
@@ -301,7 +301,7 @@ class GatewayService(GrpcService):
     async def _get_usage(self, request: pb.GetUsageRequest, call: Call) -> pb.GetUsageResponse:
         client = read_client_name(request.client) if request.client else ""
         days = min(request.days, USAGE_DAYS) if request.days > 0 else USAGE_DAYS
-        store = AsyncKV(self._node, call)
+        store = AsyncKV(self._member, call)
         # Check permissions first, so that an unauthorized caller cannot trigger a cluster-wide
         # flush.
         first = rpc_pb2.RangeRequest(key=USAGE_PREFIX, range_end=prefix_end(USAGE_PREFIX), limit=1)
@@ -311,7 +311,7 @@ class GatewayService(GrpcService):
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await self._flush_usage()
         response = pb.GetUsageResponse()
-        now_ms = self._node.wall_ms()
+        now_ms = self._member.wall_ms()
         for day in (day_of(now_ms - back * DAY_MS) for back in range(days)):
             usage_prefix = usage_key(day, client)
             async for kv in (
@@ -331,7 +331,7 @@ class GatewayService(GrpcService):
     async def _write(self, call: Call, request: rpc_pb2.TxnRequest) -> list[int] | None:
         """Runs a transaction. Returns the members that have not confirmed it, or None if its
         comparisons failed."""
-        response = await AsyncKV(self._node, call).store(request)
+        response = await AsyncKV(self._member, call).store(request)
         if not response.succeeded:
             return None
         return await self._members.wait_applied(response.header.revision)
@@ -342,14 +342,14 @@ class GatewayService(GrpcService):
         """Updates a client, retrying on concurrent modification."""
         name = read_client_name(client_name)
         for _ in range(_ATTEMPTS):
-            kv = await AsyncKV(self._node, call).get(client_key(name))
+            kv = await AsyncKV(self._member, call).get(client_key(name))
             if kv is None:
                 raise _client_not_found(name)
             client = change(decode_client(name, kv.value))
             unconfirmed = await self._write(call, _put_client_txn(client, kv.mod_revision))
             if unconfirmed is not None:
                 return unconfirmed, client
-            await _require_plan(AsyncKV(self._node, call), client.plan)
+            await _require_plan(AsyncKV(self._member, call), client.plan)
         raise _CONTENDED
 
 

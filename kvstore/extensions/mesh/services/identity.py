@@ -36,7 +36,7 @@ from kvstore.model.interface import (
 )
 from kvstore.pb import identity_pb2 as pb
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.interface import Node, median_clock_ms
+from kvstore.store.member.interface import Member, median_clock_ms
 from kvstore.store.statemachine import MEMBER, CommandKind
 
 if TYPE_CHECKING:
@@ -73,13 +73,17 @@ class IdentityService(GrpcService):
     path = "/kvstore.identity.v1.Identity/"
 
     def __init__(
-        self, node: Node, interceptors: Interceptors, store: AuthorityStore, config: IdentityConfig
+        self,
+        member: Member,
+        interceptors: Interceptors,
+        store: AuthorityStore,
+        config: IdentityConfig,
     ) -> None:
-        super().__init__(node, interceptors)
-        self._users = node.users
+        super().__init__(member, interceptors)
+        self._users = member.users
         self._store = store
         self._config = config
-        self._ledger = IssuanceLedger(node)
+        self._ledger = IssuanceLedger(member)
         self._executor = FairExecutor()
 
     @rpc("Sign")
@@ -140,7 +144,7 @@ class IdentityService(GrpcService):
 
     async def _now_s(self) -> float:
         """One wrong clock must neither misdate a certificate nor skip the overlap of a rotation."""
-        return await median_clock_ms(self._node) / 1000
+        return await median_clock_ms(self._member) / 1000
 
     def _check_domain(self, authorities: Authorities) -> None:
         """Raises if this member's trust domain differs from the cluster's, because services would
@@ -260,8 +264,8 @@ def describe_caller(call: Call) -> str:
 class IssuanceLedger:
     """Records the certificates issued by one member."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, member: Member) -> None:
+        self._member = member
         self._logged_s = self._reminded_s = -math.inf
         self._suppressed = 0
 
@@ -276,12 +280,12 @@ class IssuanceLedger:
         key = ISSUED_PREFIX + f"{service.namespace}/{service.service}".encode()
         put = rpc_pb2.PutRequest(key=key, value=json.dumps(fields).encode())
         try:
-            await self._node.write_async(CommandKind.PUT, serialize(put), MEMBER)
+            await self._member.write_async(CommandKind.PUT, serialize(put), MEMBER)
         except EtcdError as error:
             if error != NO_SPACE:
                 raise
             detach(error)
-        now_s = self._node.clock()
+        now_s = self._member.clock()
         if now_s - self._logged_s < _LOG_INTERVAL_S:
             self._suppressed += 1
             return
@@ -298,7 +302,7 @@ class IssuanceLedger:
     def _remind(self, issued: IssuedCertificate, now_s: float) -> None:
         """Warns that the CA expires soon, after which no service could connect to another."""
         expires = issued.signer.expires_at
-        remaining_s = expires.timestamp() - self._node.wall_ms() / 1000
+        remaining_s = expires.timestamp() - self._member.wall_ms() / 1000
         if remaining_s < _REMINDER_S and now_s - self._reminded_s > _REMINDER_INTERVAL_S:
             self._reminded_s = now_s
             _LOG.warning(

@@ -14,7 +14,7 @@ from kvstore.base.async_interface import load
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.grpc.interface import AsyncKV, decrypt_value, key_id, put_op, unchanged
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 from kvstore.store.statemachine import MEMBER
 
 if TYPE_CHECKING:
@@ -48,8 +48,8 @@ class _MemberCaller:
 class AuthorityStore:
     """One member's cached access to the mesh CAs."""
 
-    def __init__(self, node: Node, cipher: SecretCipher | None) -> None:
-        self._store = AsyncKV(node, _MemberCaller())
+    def __init__(self, member: Member, cipher: SecretCipher | None) -> None:
+        self._store = AsyncKV(member, _MemberCaller())
         self._cipher = cipher
         self._cached: tuple[int, Authorities | None] = 0, None
         """The cached record and its revision."""

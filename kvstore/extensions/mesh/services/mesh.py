@@ -47,7 +47,7 @@ class MeshApi(GrpcService):
         config: MeshConfigSource,
         proxies: ProxyCollector,
     ) -> None:
-        super().__init__(registry.node, interceptors)
+        super().__init__(registry.member, interceptors)
         self._catalog = registry.catalog
         self._config = config
         self._proxies = proxies
@@ -73,7 +73,7 @@ class MeshApi(GrpcService):
             from kvstore.extensions.mesh.services.policy_watch import MeshPolicyWatch
 
             self._policy_watch = self._policy_watch or MeshPolicyWatch(
-                self._node.users, self._catalog, self._config
+                self._member.users, self._catalog, self._config
             )
         self._interceptors.require_user(call.principal)
         try:
@@ -94,12 +94,12 @@ class MeshApi(GrpcService):
         from kvstore.extensions.mesh.services.changes import MeshChanges
         from kvstore.extensions.mesh.services.queries import MeshQueries
 
-        node, catalog = self._node, self._catalog
+        member, catalog = self._member, self._catalog
         # Concurrent jobs would only slow down each other and the event loop. The queue is limited
         # because each waiting job holds a request of up to 2 MB.
         threads = FairExecutor(concurrency=1, waiting_per_source_max=32)
-        changes = MeshChanges(node, catalog, self._config, threads)
-        queries = MeshQueries(node.users, catalog, self._config, self._proxies, threads)
+        changes = MeshChanges(member, catalog, self._config, threads)
+        queries = MeshQueries(member.users, catalog, self._config, self._proxies, threads)
         return {
             "Apply": changes.apply,
             "Delete": changes.delete,

@@ -29,7 +29,7 @@ from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.model.instances import Instance
 from kvstore.model.interface import MESH_PREFIX, ServiceName, ValidationError, service_prefix
 from kvstore.registry.interface import Catalog, may_read
-from kvstore.store.node.interface import Users
+from kvstore.store.member.interface import Users
 from kvstore.store.statemachine import Principal
 
 _READ_BATCH_SIZE: Final = 200

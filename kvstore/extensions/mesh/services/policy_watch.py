@@ -24,7 +24,7 @@ from kvstore.frontends.grpc.interface import Call, serialize
 from kvstore.model.interface import ValidationError, check_label
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.registry.interface import Catalog
-from kvstore.store.node.interface import Users
+from kvstore.store.member.interface import Users
 
 _RECHECK_INTERVAL_S: Final = 10.0
 """Interval for re-evaluating a policy without a configuration change, because instance ports or the

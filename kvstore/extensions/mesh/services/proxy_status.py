@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.mesh.proxies import GatewayAck, GatewayAcks, Proxy
 from kvstore.model.interface import ServiceName
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 
 _METHOD: Final = "mesh_proxies"
 _ACKS_METHOD: Final = "mesh_gateway_acks"
@@ -29,11 +29,11 @@ class ProxyList(NamedTuple):
 
 
 async def _query_peer[T](
-    node: Node, member: int, method: str, request: list[str], parse: Callable[[Any], T]
+    member: Member, peer_id: int, method: str, request: list[str], parse: Callable[[Any], T]
 ) -> list[T] | None:
     """Returns the parsed items of another member's response, or None if there is no valid one."""
     try:
-        response = await node.peer_rpc.call(member, method, request, _RESPONSE_TIMEOUT_S)
+        response = await member.peer_rpc.call(peer_id, method, request, _RESPONSE_TIMEOUT_S)
         return [parse(each) for each in response]
     except EtcdError as error:
         detach(error)
@@ -45,23 +45,23 @@ async def _query_peer[T](
 class ProxyCollector:
     """Queries the other members for their proxies and serves their queries."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, member: Member) -> None:
+        self._member = member
         self.local: LocalProxies = lambda _service: ()
         """Returns the proxies connected to this member. Set by the xDS server."""
         self.local_acks: Callable[[], Sequence[GatewayAck]] = tuple
         """Returns the ACKs of the gateways among them. Set by the xDS server."""
-        node.cluster.register_rpc(_METHOD, self._respond)
-        node.cluster.register_rpc(_ACKS_METHOD, self._respond_acks)
+        member.cluster.register_rpc(_METHOD, self._respond)
+        member.cluster.register_rpc(_ACKS_METHOD, self._respond_acks)
 
     async def collect(self, service: ServiceName | None = None) -> ProxyList:
         """Returns the proxies that call `service`, with the state of its resources. If it is None,
         returns all proxies with their NACKs."""
         proxies = list(self.local(service))
-        members = list(self._node.cluster.remote_members)
+        members = list(self._member.cluster.remote_members)
         responses = await asyncio.gather(
             *(
-                _query_peer(self._node, member, _METHOD, list(service or ()), Proxy.of_packed)
+                _query_peer(self._member, member, _METHOD, list(service or ()), Proxy.of_packed)
                 for member in members
             )
         )
@@ -85,8 +85,8 @@ class ProxyCollector:
         """Returns the acknowledgments of all connected gateways."""
         replies = await asyncio.gather(
             *(
-                _query_peer(self._node, member, _ACKS_METHOD, [], GatewayAck.parse)
-                for member in self._node.cluster.remote_members
+                _query_peer(self._member, member, _ACKS_METHOD, [], GatewayAck.parse)
+                for member in self._member.cluster.remote_members
             )
         )
         acks = [*self.local_acks(), *(ack for reply in replies for ack in reply or ())]

@@ -54,7 +54,7 @@ from kvstore.model.interface import (
 )
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.registry.interface import Catalog, StoredKey, may_read
-from kvstore.store.node.interface import Users
+from kvstore.store.member.interface import Users
 from kvstore.store.statemachine import Principal
 
 

@@ -13,7 +13,7 @@ from kvstore.extensions.mesh.quotas.records import DAY_MS, USAGE_DAYS
 from kvstore.extensions.mesh.quotas.usage import day_of
 from kvstore.extensions.mesh.services.identity import ISSUED_PREFIX
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse
-from kvstore.store.node.interface import Node, earliest_clock_ms
+from kvstore.store.member.interface import Member, earliest_clock_ms
 from kvstore.store.statemachine import (
     DEFAULT_QUOTA_BYTES,
     MEMBER,
@@ -31,36 +31,36 @@ ISSUED_DAYS: Final = 90
 _PAGE_BYTES: Final = 16 * 1024
 
 
-async def delete_old_records(node: Node) -> None:
+async def delete_old_records(member: Member) -> None:
     """Does nothing unless this member is the leader."""
-    if node.is_leader:
-        now_ms = await earliest_clock_ms(node)
-        await _delete_usage(node, now_ms)
+    if member.is_leader:
+        now_ms = await earliest_clock_ms(member)
+        await _delete_usage(member, now_ms)
         oldest = day_of(now_ms - ISSUED_DAYS * DAY_MS)
-        async for page in _pages(node, ISSUED_PREFIX):
+        async for page in _pages(member, ISSUED_PREFIX):
             # The condition retains a record that is renewed meanwhile.
             if deletions := [
                 BatchItem(kv.key, kv.mod_revision, BatchAction.DELETE)
                 for kv in page
                 if str(json_object(kv.value).get("until", oldest)) < oldest
             ]:
-                await node.kv.write_batch_async(deletions)
+                await member.kv.write_batch_async(deletions)
 
 
-async def _pages(node: Node, prefix: bytes) -> AsyncIterator[Sequence[Any]]:
+async def _pages(member: Member, prefix: bytes) -> AsyncIterator[Sequence[Any]]:
     request = RangeRequest(key=prefix, range_end=prefix + b"\xff", serializable=True)
-    async for _, body, _ in node.kv.range_chunks(request, _PAGE_BYTES):
+    async for _, body, _ in member.kv.range_chunks(request, _PAGE_BYTES):
         yield RangeResponse.FromString(body).kvs
 
 
-async def _delete_usage(node: Node, now_ms: int) -> None:
+async def _delete_usage(member: Member, now_ms: int) -> None:
     """Deletes the days that are too old or exceed the size limit, but never the current day."""
-    config, today = node.config, _day_prefix(now_ms)
+    config, today = member.config, _day_prefix(now_ms)
     limit_bytes = records_limit_bytes(
         config.quota_bytes or DEFAULT_QUOTA_BYTES, config.auto_compaction_quota_percent
     )
     sizes: Counter[bytes] = Counter()
-    async for page in _pages(node, USAGE_PREFIX):
+    async for page in _pages(member, USAGE_PREFIX):
         for kv in page:
             sizes[kv.key[: len(today)]] += kv.ByteSize() + len(kv.key) + VERSION_OVERHEAD_BYTES
     end = expired = _day_prefix(now_ms - USAGE_DAYS * DAY_MS)
@@ -78,7 +78,7 @@ async def _delete_usage(node: Node, now_ms: int) -> None:
             break
     if sizes and min(sizes) < end:
         request = DeleteRangeRequest(key=USAGE_PREFIX, range_end=end)
-        await node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
+        await member.write_async(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
 
 
 def _day_prefix(unix_ms: int) -> bytes:

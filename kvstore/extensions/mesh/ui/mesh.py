@@ -38,7 +38,7 @@ from kvstore.pb import gateway_pb2
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse
 from kvstore.registry.interface import PRINCIPAL, may_read
-from kvstore.store.node.interface import Node, ReadResult, awaited
+from kvstore.store.member.interface import Member, ReadResult, awaited
 from kvstore.store.statemachine import MEMBER, CommandKind, UserPermissions
 
 _GET: Final = "/kvstore.mesh.v1.Mesh/Get"
@@ -88,15 +88,15 @@ class MeshHandlers(HandlerGroup):
         super().__init__(context)
         mesh = context.parts.get(MeshComponents)
         self._proxies = None if mesh is None else mesh.proxies
-        self._traffic = _Traffic(context.node)
+        self._traffic = _Traffic(context.member)
 
     async def mesh_calls(self, req: ApiRequest) -> web.StreamResponse:
         """GET /mesh/calls"""
-        users = self._node.users
+        users = self._member.users
         users.permit_range(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
         calls = await self._traffic.read()
         users.permit_range(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
-        return respond({"revision": self._node.revision, "calls": calls})
+        return respond({"revision": self._member.revision, "calls": calls})
 
     async def mesh_policies(self, req: ApiRequest) -> web.StreamResponse:
         """GET /mesh/policies"""
@@ -115,7 +115,7 @@ class MeshHandlers(HandlerGroup):
         permissions = self._authenticator.permissions()
         return respond(
             {
-                "revision": self._node.revision,
+                "revision": self._member.revision,
                 "proxies": [_proxy(each) for each in proxies if _may_see(permissions, each)],
                 "silent_members": [f"{each:x}" for each in unresponsive],
             }
@@ -152,8 +152,8 @@ class _Traffic:
     """Reads the agents' traffic reports. Agents report only while a viewer key exists in the
     store."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, member: Member) -> None:
+        self._member = member
         self._reports = TrafficReports()
         self._lease = 0
         self._read_at = float("-inf")
@@ -168,7 +168,7 @@ class _Traffic:
                 await self._register_viewer()
                 request = RangeRequest(key=REPORTS_PREFIX, range_end=_STATS_END, serializable=True)
                 response: ReadResult = await awaited(
-                    lambda done: self._node.kv.range(request, done)
+                    lambda done: self._member.kv.range(request, done)
                 )
                 self._reports.update(RangeResponse.FromString(response.body).kvs, now)
             return [edge_json(each) for each in self._reports.edges]
@@ -176,18 +176,18 @@ class _Traffic:
     async def _register_viewer(self) -> None:
         """Creates or renews the viewer key. Errors are ignored: without a leader, existing reports
         can still be read."""
-        node = self._node
+        member = self._member
         try:
             async with asyncio.timeout(limits.VIEWER_WRITE_TIMEOUT_S):
                 if self._lease and await awaited(
-                    lambda done: node.leases.keep_alive(self._lease, done, permitted=True)
+                    lambda done: member.leases.keep_alive(self._lease, done, permitted=True)
                 ):
                     return
-                lease = node.leases.new_id()
+                lease = member.leases.new_id()
                 grant = LeaseGrantRequest(ID=lease, TTL=limits.VIEWER_LEASE_S)
-                await node.write_async(CommandKind.LEASE_GRANT, grant.SerializeToString(), MEMBER)
+                await member.write_async(CommandKind.LEASE_GRANT, grant.SerializeToString(), MEMBER)
                 put = PutRequest(key=WATCHERS_PREFIX + f"{lease:x}".encode(), lease=lease)
-                await node.write_async(CommandKind.PUT, put.SerializeToString(), MEMBER)
+                await member.write_async(CommandKind.PUT, put.SerializeToString(), MEMBER)
                 # Store the lease last. If the request were canceled earlier, later requests would
                 # renew a lease that has no key.
                 self._lease = lease

@@ -17,7 +17,7 @@ from kvstore.extensions.mesh.envoy.resources import BuildResult, ResourceType
 from kvstore.frontends.grpc.interface import StreamWriter, report_denial
 from kvstore.model.interface import SERVICES_PREFIX, ServiceName
 from kvstore.registry.interface import may_read
-from kvstore.store.node.interface import Users
+from kvstore.store.member.interface import Users
 from kvstore.store.statemachine import Principal, UserPermissions
 
 _RESTRICTED_TYPES: Final = (ResourceType.CLUSTER, ResourceType.ENDPOINTS)

@@ -29,7 +29,7 @@ from kvstore.extensions.mesh.xds.stream import EndpointSubscriber, XdsStream, pr
 from kvstore.frontends.grpc.interface import StreamWriter
 from kvstore.model.interface import ServiceName
 from kvstore.registry.interface import AckTracker, Catalog, CatalogEntry, Delta
-from kvstore.store.node.interface import Users
+from kvstore.store.member.interface import Users
 from kvstore.store.statemachine import Principal as User
 
 NOTIFY_BATCH_SIZE: Final = 50

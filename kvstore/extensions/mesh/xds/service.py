@@ -64,8 +64,8 @@ class DiscoveryService(Collector):
     def release(self, writer: StreamWriter, *, sotw: bool) -> None:
         """Unregisters a stream that has closed."""
         self.writers.pop(writer, None)
-        node = self._registry.node
-        if sotw and (not node.leader_id or node.cluster.is_isolated):
+        member = self._registry.member
+        if sotw and (not member.leader_id or member.cluster.is_isolated):
             writer.redirect()  # a gRPC client would reopen its stream on the same connection
 
     def close(self) -> None:
@@ -98,14 +98,14 @@ class DiscoveryService(Collector):
         if self._discovery is None:
             registry, mesh = self._registry, self._api.parts.get(MeshComponents)
             assert mesh is not None
-            node = registry.node
+            member = registry.member
             self._discovery = XdsServer(
-                node.config.name,
+                member.config.name,
                 registry.catalog,
                 registry.subscribers,
                 mesh.config,
-                node.users,
-                node.wall_ms,
+                member.users,
+                member.wall_ms,
             )
             registry.subscribers.proxies = self._discovery.endpoint_subscribers
             mesh.proxies.local = self._discovery.proxies
@@ -123,11 +123,11 @@ class DiscoveryService(Collector):
         discovery = await self.discovery()
         authenticator.users.permissions(principal)  # raises if the credential is no longer valid
         stream = discovery.connect(principal, writer, sotw=sotw)
-        node = self._registry.node
-        if node.cluster.is_isolated and not sotw:
+        member = self._registry.member
+        if member.cluster.is_isolated and not sotw:
             stream.may_be_stale = True
             # The stream is incomplete, so it must be replaced even if a leader is elected.
-            lifetime_s = LEADER_CHECKS * node.config.election_ms / 1000
+            lifetime_s = LEADER_CHECKS * member.config.election_ms / 1000
             asyncio.get_running_loop().call_later(lifetime_s, writer.finish, NO_LEADER)
         return stream
 

@@ -23,7 +23,7 @@ from kvstore.extensions.zookeeper.bridge.registrar import Registrar
 from kvstore.extensions.zookeeper.model import DUBBO_PATH
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.registry.interface import Catalog, Delta
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 from kvstore.store.statemachine.znodes import NodeEvent
 
 _LOG = logging.getLogger(__name__)
@@ -36,9 +36,9 @@ _POLL_S: Final = 0.25
 class Bridge:
     """One member's bridge between the tree and the registry."""
 
-    def __init__(self, node: Node, catalog: Catalog, tree: Tree, services_path: str) -> None:
+    def __init__(self, member: Member, catalog: Catalog, tree: Tree, services_path: str) -> None:
         self._access = BridgeAccess(tree.prefix)
-        self._context = BridgeContext(node, catalog, tree, services_path, self._current_access)
+        self._context = BridgeContext(member, catalog, tree, services_path, self._current_access)
         registrar = Registrar(self._context)
         self.ownership = Ownership(self._context, registrar.owns)
         self._publisher = Publisher(self._context, self.ownership)

@@ -13,7 +13,7 @@ from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.model.interface import InstanceName
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.registry.interface import Catalog, CatalogEntry
-from kvstore.store.node.interface import Node
+from kvstore.store.member.interface import Member
 from kvstore.store.statemachine import MEMBER, CommandKind, Job
 from kvstore.store.statemachine.znodes import (
     PUBLISHED_ACL,
@@ -32,7 +32,7 @@ BATCH_BYTES: Final = 256 * 1024
 class BridgeContext(NamedTuple):
     """The dependencies of the bridge."""
 
-    node: Node
+    node: Member
     catalog: Catalog
     tree: Tree
     services_path: str

@@ -28,8 +28,8 @@ from kvstore.pb import rpc_pb2 as pb
 from kvstore.security.passwords import Passwords
 from kvstore.security.settings import LoginConfig
 from kvstore.security.tokens import digest_of, new_letters
-from kvstore.store.node.node import Node
-from kvstore.store.node.users import ROOT, AuthChange, Permission, normalize_hash
+from kvstore.store.member.member import Member
+from kvstore.store.member.users import ROOT, AuthChange, Permission, normalize_hash
 
 _CHANGES: Final = {
     "AuthEnable": AuthChange.ENABLE,
@@ -55,12 +55,12 @@ class AuthService(GrpcService):
 
     def __init__(
         self,
-        node: Node,
+        member: Member,
         interceptors: Interceptors,
         logins: PasswordLogin,
         members: MemberBarrier | None = None,
     ) -> None:
-        super().__init__(node, interceptors)
+        super().__init__(member, interceptors)
         self._logins = logins
         self._members = members
 
@@ -70,7 +70,7 @@ class AuthService(GrpcService):
             self._add(table, name, partial(self._write, change))
 
     def _header(self) -> bytes:
-        return self._node.header(self._node.revision)
+        return self._member.header(self._member.revision)
 
     async def _write(self, change: AuthChange, request: Message, call: Call) -> bytes:
         """Proposes a change and returns the response header.
@@ -78,17 +78,17 @@ class AuthService(GrpcService):
         It waits for the other members, because their lookups omit what the caller may not read.
         That is no denial, and so does not make them catch up.
         """
-        users = self._node.users
+        users = self._member.users
         revision = await users.change(change, serialize(request), call.principal)
         if self._members is not None and (users.state.enabled or change is AuthChange.DISABLE):
             await self._members.catch_up()
-        return self._node.header(revision)
+        return self._member.header(revision)
 
     @rpc("AuthStatus")
     async def status(self, _request: pb.AuthStatusRequest, _call: Call) -> pb.AuthStatusResponse:
         """Returns whether authentication is enabled. Requires no permissions."""
-        await self._node.linearize()
-        auth = self._node.users.state
+        await self._member.linearize()
+        auth = self._member.users.state
         return pb.AuthStatusResponse(enabled=auth.enabled, authRevision=auth.revision)
 
     @rpc("Authenticate")
@@ -129,11 +129,11 @@ class AuthService(GrpcService):
     @rpc("UserGet")
     async def user_get(self, request: pb.AuthUserGetRequest, call: Call) -> pb.AuthUserGetResponse:
         """Returns a user's roles. Any user may query their own."""
-        await self._node.linearize()
+        await self._member.linearize()
         if call.principal is None or call.principal.user != request.name:
             await self._interceptors.require_admin(call.principal)
         self._interceptors.require_user(call.principal)
-        user = self._node.users.state.users.get(request.name)
+        user = self._member.users.state.users.get(request.name)
         if user is None:
             raise USER_NOT_FOUND
         return pb.AuthUserGetResponse(roles=user.roles)
@@ -141,8 +141,8 @@ class AuthService(GrpcService):
     @rpc("RoleGet")
     async def role_get(self, request: pb.AuthRoleGetRequest, call: Call) -> pb.AuthRoleGetResponse:
         """Returns a role's permissions. Any user may query the roles that they hold."""
-        await self._node.linearize()
-        auth = self._node.users.state
+        await self._member.linearize()
+        auth = self._member.users.state
         user = None if call.principal is None else auth.users.get(call.principal.user)
         if user is None or request.role not in user.roles:
             await self._interceptors.require_admin(call.principal)
@@ -158,16 +158,16 @@ class AuthService(GrpcService):
     @rpc("UserList")
     async def user_list(self, _: pb.AuthUserListRequest, call: Call) -> pb.AuthUserListResponse:
         """Returns the names of all users."""
-        await self._node.linearize()
+        await self._member.linearize()
         await self._interceptors.require_admin(call.principal)
-        return pb.AuthUserListResponse(users=sorted(self._node.users.state.users))
+        return pb.AuthUserListResponse(users=sorted(self._member.users.state.users))
 
     @rpc("RoleList")
     async def role_list(self, _: pb.AuthRoleListRequest, call: Call) -> pb.AuthRoleListResponse:
         """Returns the names of all roles."""
-        await self._node.linearize()
+        await self._member.linearize()
         await self._interceptors.require_admin(call.principal)
-        return pb.AuthRoleListResponse(roles=sorted(self._node.users.state.roles))
+        return pb.AuthRoleListResponse(roles=sorted(self._member.users.state.roles))
 
 
 # ---- logins -------------------------------------------------------------------------------------
@@ -184,8 +184,8 @@ _LOG_INTERVAL_S: Final = 1.0
 class PasswordLogin:
     """Handles the password logins of one member."""
 
-    def __init__(self, node: Node, authenticator: Authenticator, config: LoginConfig) -> None:
-        self._node = node
+    def __init__(self, member: Member, authenticator: Authenticator, config: LoginConfig) -> None:
+        self._member = member
         self._authenticator = authenticator
         self._by_password = bool(config.tokens)
         self.passwords = Passwords(config.bcrypt_cost)
@@ -194,10 +194,10 @@ class PasswordLogin:
     async def log_in(self, name: str, password: str, peer: str) -> str:
         """Returns a token for the user. Unknown users and wrong passwords are indistinguishable by
         error and by timing."""
-        users = self._node.users
+        users = self._member.users
         source = peer.rpartition(":")[0]
         for _ in range(_ATTEMPTS):
-            await self._node.linearize()
+            await self._member.linearize()
             auth = users.state
             if not auth.enabled:
                 raise AUTH_NOT_ENABLED
@@ -224,7 +224,7 @@ class PasswordLogin:
     def _log_failure(self, source: str, name: str) -> None:
         """Logs a failed login. An unknown user name is omitted, because it may be a mistyped
         password."""
-        now_s = self._node.clock()
+        now_s = self._member.clock()
         if now_s - self._logged_s >= _LOG_INTERVAL_S:
             self._logged_s = now_s
             subject = f"user {name!r}" if name else "an unknown user"

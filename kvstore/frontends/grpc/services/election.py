@@ -33,7 +33,7 @@ class ElectionService(GrpcService):
     @rpc("Campaign")
     async def campaign(self, request: pb.CampaignRequest, call: Call) -> pb.CampaignResponse:
         """Waits until the candidate is elected. Fails if its key was deleted meanwhile."""
-        store = AsyncKV(self._node, call)
+        store = AsyncKV(self._member, call)
         lease = await store.session(request.lease)
         position = await queue.enqueue(store, request.name, lease, request.value)
         await position.wait_until_owner(self._interceptors.monitor)
@@ -49,7 +49,7 @@ class ElectionService(GrpcService):
         is_leader = queue.created_at(leader.key, leader.rev)
         put = put_op(leader.key, request.value, leader.lease, ignore_lease=not leader.lease)
         txn = rpc_pb2.TxnRequest(compare=[is_leader], success=[put])
-        response = await AsyncKV(self._node, call).store(txn)
+        response = await AsyncKV(self._member, call).store(txn)
         if not response.succeeded:
             raise ELECTION_NOT_LEADER
         return pb.ProclaimResponse(header=response.header)
@@ -57,7 +57,7 @@ class ElectionService(GrpcService):
     @rpc("Leader")
     async def leader(self, request: pb.LeaderRequest, call: Call) -> pb.LeaderResponse:
         """Returns the current leader's key and value."""
-        response = await AsyncKV(self._node, call).range(queue.oldest(request.name + b"/"))
+        response = await AsyncKV(self._member, call).range(queue.oldest(request.name + b"/"))
         if not response.kvs:
             raise ELECTION_NO_LEADER
         return pb.LeaderResponse(header=response.header, kv=response.kvs[0])
@@ -66,7 +66,7 @@ class ElectionService(GrpcService):
     async def observe(self, request: pb.LeaderRequest, call: Call) -> AsyncIterator[bytes]:
         """Streams the current leader, then each new value and each new leader. Sends nothing while
         there is no leader."""
-        store, monitor = AsyncKV(self._node, call), self._interceptors.monitor
+        store, monitor = AsyncKV(self._member, call), self._interceptors.monitor
         while True:
             try:
                 leaders = _leader_values(store, request.name + b"/")
@@ -83,7 +83,7 @@ class ElectionService(GrpcService):
     async def resign(self, request: pb.ResignRequest, call: Call) -> pb.ResignResponse:
         """Gives up leadership. Does nothing if the caller is no longer the leader."""
         leader = _leader_key(request)
-        response = await AsyncKV(self._node, call).txn(queue.dequeue_txn(leader.key, leader.rev))
+        response = await AsyncKV(self._member, call).txn(queue.dequeue_txn(leader.key, leader.rev))
         return pb.ResignResponse(header=response.header)
 
 

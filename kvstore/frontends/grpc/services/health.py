@@ -11,7 +11,7 @@ from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 
 
 class HealthService(GrpcService):
@@ -19,8 +19,8 @@ class HealthService(GrpcService):
 
     path = "/grpc.health.v1.Health/"
 
-    def __init__(self, node: Node, interceptors: Interceptors) -> None:
-        super().__init__(node, interceptors)
+    def __init__(self, member: Member, interceptors: Interceptors) -> None:
+        super().__init__(member, interceptors)
         self.stopping = asyncio.Event()
         """The daemon sets it when the shutdown begins."""
 
@@ -31,7 +31,7 @@ class HealthService(GrpcService):
         The service `leader` also requires a leader, except during an ordinary election.
         """
         if request.service == "leader":
-            return _response(not self.stopping.is_set() and not self._node.cluster.is_isolated)
+            return _response(not self.stopping.is_set() and not self._member.cluster.is_isolated)
         if request.service:
             raise EtcdError(Code.NOT_FOUND, "unknown service")
         return _response(not self.stopping.is_set())

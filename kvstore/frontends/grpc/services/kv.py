@@ -1,5 +1,5 @@
-"""The KV service. It passes encoded requests and responses to and from the node, without a task or
-response object per call."""
+"""The KV service. It passes encoded requests and responses to and from the member, without a task
+or response object per call."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from kvstore.frontends.grpc.delayed_calls import after_alarm, raise_no_space
 from kvstore.frontends.grpc.interceptors import Interceptors, is_restricted_learner
 from kvstore.frontends.grpc.services.range_stream import range_stream
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.callbacks import Done, awaited
-from kvstore.store.node.limits import LARGE_RESPONSE_BYTES
-from kvstore.store.node.node import CommandKind, Estimate, Node
-from kvstore.store.node.results import Response
+from kvstore.store.member.callbacks import Done, awaited
+from kvstore.store.member.limits import LARGE_RESPONSE_BYTES
+from kvstore.store.member.member import CommandKind, Estimate, Member
+from kvstore.store.member.results import Response
 
 _SERVICE = "/etcdserverpb.KV/"
 
@@ -26,26 +26,26 @@ _SERVICE = "/etcdserverpb.KV/"
 class KVService:
     """Implements etcdserverpb.KV."""
 
-    def __init__(self, node: Node, interceptors: Interceptors) -> None:
-        self._node = node
+    def __init__(self, member: Member, interceptors: Interceptors) -> None:
+        self._member = member
         self._interceptors = interceptors
-        self._max_request_bytes = node.config.max_request_bytes
-        self._max_txn_ops = node.config.max_txn_ops
+        self._max_request_bytes = member.config.max_request_bytes
+        self._max_txn_ops = member.config.max_txn_ops
 
     def register(self, table: MethodTable) -> None:
         """Registers the service's methods in `table`."""
         interceptors = self._interceptors
         interceptors.unary(table, _SERVICE + "Range", self.range, learner=True)
-        interceptors.unary(table, _SERVICE + "Put", after_alarm(self._node, self.put))
+        interceptors.unary(table, _SERVICE + "Put", after_alarm(self._member, self.put))
         interceptors.unary(table, _SERVICE + "DeleteRange", self.delete_range)
-        interceptors.unary(table, _SERVICE + "Txn", after_alarm(self._node, self.txn))
+        interceptors.unary(table, _SERVICE + "Txn", after_alarm(self._member, self.txn))
         interceptors.unary(table, _SERVICE + "Compact", self.compact)
         interceptors.stream(table, _SERVICE + "RangeStream", self.range_stream)
 
     def range(self, call: Call) -> None:
         """Reads keys. A learner serves only serializable reads."""
         request = validation.parse(rpc_pb2.RangeRequest, call.payload)
-        if not request.serializable and is_restricted_learner(self._node):
+        if not request.serializable and is_restricted_learner(self._member):
             raise NOT_SUPPORTED_FOR_LEARNER
         validation.check_range(request)
 
@@ -55,13 +55,13 @@ class KVService:
             else:
                 call.fail(error or TOO_MANY_REQUESTS)
 
-        self._node.kv.range_response(request, done, call)
+        self._member.kv.range_response(request, done, call)
 
     def put(self, call: Call) -> None:
         """Writes a key. The encoded request becomes the log entry unchanged."""
         payload = call.payload
         request = validation.parse(rpc_pb2.PutRequest, payload)
-        validation.check_quota(self._node, validation.put_cost(request))
+        validation.check_quota(self._member, validation.put_cost(request))
         validation.check_put(request)
         self._write(CommandKind.PUT, call)
 
@@ -75,11 +75,13 @@ class KVService:
         request = validation.parse_txn(call.payload)
         if len(call.payload) > limits.TXN_INLINE_BYTES:
             return self._large_txn(call, request)
-        estimate = validation.check_simple_txn(self._node, request, call.payload, self._max_txn_ops)
+        estimate = validation.check_simple_txn(
+            self._member, request, call.payload, self._max_txn_ops
+        )
         if estimate is None:
             for _ in self._check_txn(request):
                 pass
-        self._run_txn(call, request, estimate, reply_callback(call, self._node.header))
+        self._run_txn(call, request, estimate, reply_callback(call, self._member.header))
         return None
 
     async def _large_txn(self, call: Call, request: rpc_pb2.TxnRequest) -> bytes:
@@ -87,7 +89,9 @@ class KVService:
         full, payload = False, call.payload
         estimate: Estimate | None = None
         try:
-            estimate = validation.check_simple_txn(self._node, request, payload, self._max_txn_ops)
+            estimate = validation.check_simple_txn(
+                self._member, request, payload, self._max_txn_ops
+            )
             if estimate is None:
                 for _ in self._check_txn(request):
                     await asyncio.sleep(0)
@@ -96,16 +100,16 @@ class KVService:
             if not full:
                 raise
         if full:
-            return await raise_no_space(self._node)
+            return await raise_no_space(self._member)
         result: Response = await awaited(lambda done: self._run_txn(call, request, estimate, done))
-        parts = self._node.header(result.revision), result.body
+        parts = self._member.header(result.revision), result.body
         task_reservation(call.peer).charge(2 * len(result.body))
         is_large = len(result.body) >= LARGE_RESPONSE_BYTES
         return await asyncio.to_thread(b"".join, parts) if is_large else b"".join(parts)
 
     def _check_txn(self, request: rpc_pb2.TxnRequest) -> validation.Steps[None]:
         cost_bytes = yield from validation.txn_cost(request)
-        validation.check_quota(self._node, cost_bytes)
+        validation.check_quota(self._member, cost_bytes)
         yield from validation.check_txn(request, self._max_txn_ops)
 
     def _run_txn(
@@ -116,10 +120,10 @@ class KVService:
         done: Done[Response],
     ) -> None:
         if validation.is_read_only(request):
-            self._node.kv.read_txn(request, validation.is_serializable(request), done, call)
+            self._member.kv.read_txn(request, validation.is_serializable(request), done, call)
         else:
             validation.check_size(call.payload, self._max_request_bytes)
-            self._node.write(CommandKind.TXN, call.payload, done, call.principal, 0, estimate)
+            self._member.write(CommandKind.TXN, call.payload, done, call.principal, 0, estimate)
 
     def compact(self, call: Call) -> None:
         """Compacts the history. The revision is validated at apply time.
@@ -127,27 +131,27 @@ class KVService:
         If `physical` is set, the response is sent after the old revisions have been deleted.
         """
         request = validation.parse(rpc_pb2.CompactionRequest, call.payload)
-        reply = reply_callback(call, self._node.header)
+        reply = reply_callback(call, self._member.header)
         if not request.physical:
             self._write(CommandKind.COMPACT, call)
             return
 
         def done(result: Response | None, error: EtcdError | None) -> None:
             if result is not None:
-                self._node.maintenance.call_after_sweep(lambda: reply(result, None))
+                self._member.maintenance.call_after_sweep(lambda: reply(result, None))
             else:
                 reply(result, error)
 
-        self._node.write(CommandKind.COMPACT, call.payload, done, call.principal)
+        self._member.write(CommandKind.COMPACT, call.payload, done, call.principal)
 
     def _write(self, kind: CommandKind, call: Call) -> None:
         validation.check_size(call.payload, self._max_request_bytes)
-        self._node.write(
-            kind, call.payload, reply_callback(call, self._node.header), call.principal
+        self._member.write(
+            kind, call.payload, reply_callback(call, self._member.header), call.principal
         )
         call.payload = b""  # the log entry now owns the bytes
 
     def range_stream(self, call: Call) -> AsyncIterator[bytes]:
         """Streams a range in chunks, of which only the last has a header. Merged, they equal the
         response of Range."""
-        return range_stream(self._node, call, self._max_request_bytes)
+        return range_stream(self._member, call, self._max_request_bytes)

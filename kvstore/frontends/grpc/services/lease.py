@@ -15,9 +15,9 @@ from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.ordered_session import OrderedSession, ResponseSlot
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.node import CommandKind, Node
-from kvstore.store.node.results import encode_renewal
-from kvstore.store.node.users import Principal
+from kvstore.store.member.member import CommandKind, Member
+from kvstore.store.member.results import encode_renewal
+from kvstore.store.member.users import Principal
 
 _SERVICE = "/etcdserverpb.Lease/"
 _REQUEST_BYTES: Final = 11
@@ -29,14 +29,14 @@ _LISTED_LEASE_BYTES: Final = 64
 class LeaseService:
     """Implements etcdserverpb.Lease."""
 
-    def __init__(self, node: Node, interceptors: Interceptors) -> None:
-        self._node = node
+    def __init__(self, member: Member, interceptors: Interceptors) -> None:
+        self._member = member
         self._interceptors = interceptors
 
     def register(self, table: MethodTable) -> None:
         """Registers the service's methods in `table`."""
         interceptors = self._interceptors
-        interceptors.unary(table, _SERVICE + "LeaseGrant", after_alarm(self._node, self.grant))
+        interceptors.unary(table, _SERVICE + "LeaseGrant", after_alarm(self._member, self.grant))
         interceptors.unary(table, _SERVICE + "LeaseRevoke", self.revoke)
         interceptors.unary(table, _SERVICE + "LeaseTimeToLive", self.time_to_live)
         interceptors.unary(table, _SERVICE + "LeaseLeases", self.leases)
@@ -45,27 +45,27 @@ class LeaseService:
     def grant(self, call: Call) -> UnaryResult:
         """Grants a lease. A missing ID is chosen before proposing, so that every member applies the
         same one."""
-        if self._node.restored.delays_sessions:
+        if self._member.restored.delays_sessions:
             return self._grant_after_restore(call)
         request = validation.parse(rpc_pb2.LeaseGrantRequest, call.payload)
-        validation.check_quota(self._node, validation.LEASE_COST_BYTES)
+        validation.check_quota(self._member, validation.LEASE_COST_BYTES)
         payload = call.payload
         if not request.ID:
-            request.ID = self._node.leases.new_id()
+            request.ID = self._member.leases.new_id()
             payload = serialize(request)
-        done = reply_callback(call, self._node.header)
-        self._node.write(CommandKind.LEASE_GRANT, payload, done, call.principal)
+        done = reply_callback(call, self._member.header)
+        self._member.write(CommandKind.LEASE_GRANT, payload, done, call.principal)
         return None
 
     async def _grant_after_restore(self, call: Call) -> bytes:
-        await self._node.restored.wait_for_sessions()
-        return await await_handler(after_alarm(self._node, self.grant), call)
+        await self._member.restored.wait_for_sessions()
+        return await await_handler(after_alarm(self._member, self.grant), call)
 
     def revoke(self, call: Call) -> None:
         """Removes the lease and every key attached to it."""
         validation.parse(rpc_pb2.LeaseRevokeRequest, call.payload)
-        done = reply_callback(call, self._node.header)
-        self._node.write(CommandKind.LEASE_REVOKE, call.payload, done, call.principal)
+        done = reply_callback(call, self._member.header)
+        self._member.write(CommandKind.LEASE_REVOKE, call.payload, done, call.principal)
 
     async def time_to_live(self, call: Call) -> bytes:
         """Returns a lease's remaining TTL, or −1 (not an error) if the lease does not exist."""
@@ -73,36 +73,38 @@ class LeaseService:
         message = rpc_pb2.LeaseTimeToLiveResponse
         call.principal = self._interceptors.principal_of(call)
         # The leader's response may be newer than the first user that this member knows of.
-        await self._node.users.permit_leases(call.principal, (), writing=False)
+        await self._member.users.permit_leases(call.principal, (), writing=False)
         try:
-            times = await self._node.leases.times(request.ID, request.keys)
-            await self._node.users.permit_keys(call.principal, times.keys)
+            times = await self._member.leases.times(request.ID, request.keys)
+            await self._member.users.permit_keys(call.principal, times.keys)
         except EtcdError as error:
             if error != LEASE_NOT_FOUND:
                 raise
-            return serialize(message(ID=request.ID, TTL=-1), self._node.header(self._node.revision))
+            return serialize(
+                message(ID=request.ID, TTL=-1), self._member.header(self._member.revision)
+            )
         response = message(ID=request.ID, TTL=times.ttl, grantedTTL=times.granted_ttl)
         # Concatenated messages merge. Encoding one large message allocates five times its size.
         batches = (times.keys[at : at + 16] for at in range(0, len(times.keys), 16))
         keys = (serialize(message(keys=each)) for each in batches)
-        return b"".join((serialize(response, self._node.header(self._node.revision)), *keys))
+        return b"".join((serialize(response, self._member.header(self._member.revision)), *keys))
 
     async def leases(self, call: Call) -> bytes:
         """Lists the leases known to this member. The leader sorts them by expiry, soonest first."""
         validation.parse(rpc_pb2.LeaseLeasesRequest, call.payload)
         response = rpc_pb2.LeaseLeasesResponse()
-        await reserve_for_task(_LISTED_LEASE_BYTES * len(self._node.machine.leases), call.peer)
-        lease_ids = self._node.leases.ids()
+        await reserve_for_task(_LISTED_LEASE_BYTES * len(self._member.machine.leases), call.peer)
+        lease_ids = self._member.leases.ids()
         # If any users exist, authentication may have been enabled without this member knowing yet.
         if self._interceptors.authenticator.auth.revision > 1:
-            await self._node.users.permit_leases(call.principal, lease_ids, writing=False)
+            await self._member.users.permit_leases(call.principal, lease_ids, writing=False)
         for lease_id in lease_ids:
             response.leases.add(ID=lease_id)
-        return serialize(response, self._node.header(self._node.revision))
+        return serialize(response, self._member.header(self._member.revision))
 
     def keep_alive(self, writer: StreamWriter) -> _KeepAliveSession:
         """Opens a keep-alive stream, which returns one response per request, in order."""
-        return _KeepAliveSession(self._node, self._interceptors.authenticator, writer)
+        return _KeepAliveSession(self._member, self._interceptors.authenticator, writer)
 
 
 class _Request:
@@ -175,9 +177,9 @@ class _Renewal(ResponseSlot):
 class _KeepAliveSession(OrderedSession):
     """A LeaseKeepAlive stream."""
 
-    def __init__(self, node: Node, authenticator: Authenticator, writer: StreamWriter) -> None:
+    def __init__(self, member: Member, authenticator: Authenticator, writer: StreamWriter) -> None:
         super().__init__(authenticator, writer)
-        self._node = node
+        self._member = member
         self._request = _NO_REQUEST
         """The current request. Most streams renew a single lease, and so repeat it."""
 
@@ -186,9 +188,9 @@ class _KeepAliveSession(OrderedSession):
         if payload != request.payload:
             decode = _decode_cached if len(payload) <= _REQUEST_BYTES else _decode
             request = self._request = decode(payload)
-        node = self._node
+        member = self._member
         # As in etcd, the header has the revision from before the renewal.
-        header = node.header(node.revision)
+        header = member.header(member.revision)
         authenticator = self._authenticator
         principal: Principal | None = None
         if self._has_token or authenticator.auth.enabled:
@@ -197,7 +199,7 @@ class _KeepAliveSession(OrderedSession):
             except LoginNotAppliedError:
                 self._start_task(self._renew_after_login(self._enqueue(header)))
                 return
-        ttl_s = node.leases.try_renew(request.lease_id)
+        ttl_s = member.leases.try_renew(request.lease_id)
         if not ttl_s:
             self._renew(self._enqueue(header), principal)
             return
@@ -217,9 +219,9 @@ class _KeepAliveSession(OrderedSession):
         lease_id = renewal.request.lease_id
         if self._authenticator.auth.enabled:
             renewal.principal = principal
-            self._node.renewals.renew_if_permitted(lease_id, renewal, renewal.done)
+            self._member.renewals.renew_if_permitted(lease_id, renewal, renewal.done)
         else:
-            self._node.leases.keep_alive(lease_id, renewal.done)
+            self._member.leases.keep_alive(lease_id, renewal.done)
 
     async def _renew_after_login(self, renewal: _Renewal) -> None:
         try:

@@ -11,8 +11,8 @@ from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.frontends.grpc.services import queue
 from kvstore.pb import rpc_pb2
 from kvstore.pb import v3lock_pb2 as pb
-from kvstore.store.node.node import CommandKind
-from kvstore.store.node.results import Response
+from kvstore.store.member.member import CommandKind
+from kvstore.store.member.results import Response
 
 
 class LockService(GrpcService):
@@ -28,7 +28,7 @@ class LockService(GrpcService):
     async def lock(self, request: pb.LockRequest, call: Call) -> pb.LockResponse:
         """Waits until the caller holds the lock. Returns immediately if its lease already holds
         it."""
-        store = AsyncKV(self._node, call)
+        store = AsyncKV(self._member, call)
         lease_id = await store.session(request.lease)
         position = await queue.enqueue(store, request.name, lease_id)
         header = await position.wait_until_owner(self._interceptors.monitor)
@@ -36,15 +36,15 @@ class LockService(GrpcService):
 
     def unlock(self, call: Call) -> None:
         """Deletes the lock key without checking ownership. A missing key is not an error."""
-        node = self._node
+        member = self._member
         request = validation.parse(pb.UnlockRequest, call.payload)
         delete = rpc_pb2.DeleteRangeRequest(key=request.key)
         validation.check_delete(delete)
 
         def done(result: Response | None, error: EtcdError | None) -> None:
             if result is not None:
-                call.reply(node.header(result.revision))
+                call.reply(member.header(result.revision))
             elif error is not None:
                 call.fail(error)
 
-        node.write(CommandKind.DELETE_RANGE, serialize(delete), done, call.principal)
+        member.write(CommandKind.DELETE_RANGE, serialize(delete), done, call.principal)

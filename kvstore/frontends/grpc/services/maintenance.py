@@ -11,7 +11,7 @@ from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.encoding import prefix, serialize
 from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb import rpc_pb2 as pb
-from kvstore.store.node.node import CommandKind
+from kvstore.store.member.member import CommandKind
 
 _MOVE_LEADER_BASE_S = 5.0
 
@@ -22,21 +22,21 @@ class MaintenanceService(GrpcService):
     path = "/etcdserverpb.Maintenance/"
 
     def _header(self) -> bytes:
-        return self._node.header(self._node.revision)
+        return self._member.header(self._member.revision)
 
     @rpc("Alarm")
     async def alarm(self, request: pb.AlarmRequest, call: Call) -> pb.AlarmResponse | bytes:
         """Lists the cluster's alarms (GET), or activates or deactivates one through the Raft
         log."""
         if request.action != pb.AlarmRequest.GET:
-            done = await self._node.write_async(
+            done = await self._member.write_async(
                 CommandKind.ALARM, serialize(request), call.principal
             )
-            return self._node.header(done.revision) + done.body
-        await self._node.linearize()
+            return self._member.header(done.revision) + done.body
+        await self._member.linearize()
         self._interceptors.require_user(call.principal)
         response = pb.AlarmResponse()
-        for member_id, alarm in self._node.status.alarms():
+        for member_id, alarm in self._member.status.alarms():
             if request.alarm in (pb.NONE, alarm):
                 response.alarms.add(memberID=member_id, alarm=alarm)
         return response
@@ -44,7 +44,7 @@ class MaintenanceService(GrpcService):
     @rpc("Status", learner=True)
     async def status(self, _request: pb.StatusRequest, _call: Call) -> pb.StatusResponse:
         """Returns this member's view of the cluster. Works without a leader and on learners."""
-        status = self._node.status.endpoint()
+        status = self._member.status.endpoint()
         return pb.StatusResponse(
             version=status.version,
             dbSize=status.db_size,
@@ -63,18 +63,18 @@ class MaintenanceService(GrpcService):
     @rpc("Defragment")
     async def defragment(self, _request: pb.DefragmentRequest, _call: Call) -> bytes:
         """Defragments this member's store. The response is empty and has no header."""
-        await self._node.maintenance.defragment()
+        await self._member.maintenance.defragment()
         return b""
 
     @rpc("Hash")
     async def hash(self, _request: pb.HashRequest, _call: Call) -> pb.HashResponse:
         """Returns a hash of the entire store. Intended for testing."""
-        return pb.HashResponse(hash=await self._node.maintenance.hashes.of_state())
+        return pb.HashResponse(hash=await self._member.maintenance.hashes.of_state())
 
     @rpc("HashKV")
     async def hash_kv(self, request: pb.HashKVRequest, _call: Call) -> pb.HashKVResponse:
         """Returns a hash of the key history up to a revision, which is the same on every member."""
-        result = await self._node.maintenance.hashes.at(request.revision)
+        result = await self._member.maintenance.hashes.at(request.revision)
         return pb.HashKVResponse(
             hash=result.hash,
             compact_revision=result.compact_revision,
@@ -88,7 +88,7 @@ class MaintenanceService(GrpcService):
         The first and the last message include a warning if the snapshot may be stale.
         """
         warnings: list[str] = []
-        version = self._node.status.endpoint().storage_version
+        version = self._member.status.endpoint().storage_version
         digest = hashlib.sha256()
         version_field = serialize(pb.SnapshotResponse(version=version))
         chunk = limits.SNAPSHOT_CHUNK_BYTES
@@ -105,9 +105,11 @@ class MaintenanceService(GrpcService):
             return messages
 
         is_first = True
-        async for message in self._node.maintenance.backups.messages(chunk, pack, warnings.append):
+        async for message in self._member.maintenance.backups.messages(
+            chunk, pack, warnings.append
+        ):
             if is_first:  # the backup has caught up, perhaps with the cluster's first user
-                self._node.users.permit_admin(call.principal)
+                self._member.users.permit_admin(call.principal)
                 is_first = False
                 if warnings:  # Concatenated messages are merged.
                     yield message + serialize(pb.SnapshotResponse(warning="; ".join(warnings)))
@@ -120,10 +122,10 @@ class MaintenanceService(GrpcService):
     async def move_leader(self, request: pb.MoveLeaderRequest, call: Call) -> bytes:
         """Transfers leadership and waits until the target is the leader. Must be called on the
         leader."""
-        timeout_s = _MOVE_LEADER_BASE_S + 2 * self._node.config.election_ms / 1000
+        timeout_s = _MOVE_LEADER_BASE_S + 2 * self._member.config.election_ms / 1000
         if call.deadline is not None:
             timeout_s = min(timeout_s, call.deadline)
-        await self._node.cluster.move_leader(request.targetID, timeout_s, call.principal)
+        await self._member.cluster.move_leader(request.targetID, timeout_s, call.principal)
         return b""
 
     @rpc("Downgrade")

@@ -27,7 +27,7 @@ from kvstore.frontends.grpc.services.tokens import TokenService
 from kvstore.frontends.grpc.services.watch import WatchService
 from kvstore.registry.service import RegistryService
 from kvstore.security.settings import LoginConfig
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 
 if TYPE_CHECKING:
     from kvstore.security.secret_encryption import SecretCipher
@@ -75,12 +75,12 @@ class GrpcApi:
 
 
 def build_api(
-    node: Node,
+    member: Member,
     registry: RegistryService | None = None,
     logins: LoginConfig | None = None,
     cipher: SecretCipher | None = None,
 ) -> GrpcApi:
-    """Creates the core's services of a node, including the registry's if there is one.
+    """Creates the core's services of a member, including the registry's if there is one.
 
     `logins` configures authentication and defaults to etcd's behavior. `cipher` decrypts stored
     secrets; without it, secrets are unavailable. Raises BadKeyError if the
@@ -94,26 +94,26 @@ def build_api(
         "/kvstore.registry.v1.Registry/Drain",
     }
     config = logins or LoginConfig()
-    interceptors = Interceptors(node, config)
-    health = HealthService(node, interceptors)
-    secrets = SecretService(node, interceptors, cipher)
+    interceptors = Interceptors(member, config)
+    health = HealthService(member, interceptors)
+    secrets = SecretService(member, interceptors, cipher)
     members = None
     if registry is not None:
-        members = MemberBarrier(node)
-        serve_position(node)
+        members = MemberBarrier(member)
+        serve_position(member)
     services: tuple[_Service, ...] = (
-        KVService(node, interceptors),
-        WatchService(node, interceptors),
-        LeaseService(node, interceptors),
-        ClusterService(node, interceptors),
-        MaintenanceService(node, interceptors),
+        KVService(member, interceptors),
+        WatchService(member, interceptors),
+        LeaseService(member, interceptors),
+        ClusterService(member, interceptors),
+        MaintenanceService(member, interceptors),
         AuthService(
-            node, interceptors, PasswordLogin(node, interceptors.authenticator, config), members
+            member, interceptors, PasswordLogin(member, interceptors.authenticator, config), members
         ),
-        TokenService(node, interceptors),
+        TokenService(member, interceptors),
         secrets,
-        LockService(node, interceptors),
-        ElectionService(node, interceptors),
+        LockService(member, interceptors),
+        ElectionService(member, interceptors),
         health,
         *(() if registry is None else (RegistryApi(registry, interceptors),)),
         ReflectionService(interceptors.authenticator),
@@ -121,7 +121,7 @@ def build_api(
     for service in services:
         service.register(table)
     table.authenticate = interceptors.authenticator.authenticate
-    node.kv.enable_early_responses(table.flush_responses)
+    member.kv.enable_early_responses(table.flush_responses)
     return GrpcApi(
         table,
         health,

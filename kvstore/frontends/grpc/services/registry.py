@@ -47,7 +47,7 @@ from kvstore.registry.ownership import TOKEN_CHARS_MAX, Owner
 from kvstore.registry.response_cache import ANY_SERVICE, CacheSection, within_account
 from kvstore.registry.service import RegistryService
 from kvstore.registry.watch.feeds import ALL_NAMESPACES, Batch, Progress
-from kvstore.store.node.users import Principal
+from kvstore.store.member.users import Principal
 
 _HISTORY_LIMIT = 100
 _HISTORY_LIMIT_MAX = 10_000
@@ -61,7 +61,7 @@ class RegistryApi(GrpcService):
     small_requests = ("RegisterRequest", "GetInstancesRequest", "ExplainRequest")
 
     def __init__(self, registry: RegistryService, interceptors: Interceptors) -> None:
-        super().__init__(registry.node, interceptors)
+        super().__init__(registry.member, interceptors)
         self._registry = registry
         self._lookups = CachedLookups(registry, "grpc", _serialize_lookup)
         self._service_lists: CacheSection[bytes] = registry.catalog.responses.section("grpc")
@@ -88,7 +88,7 @@ class RegistryApi(GrpcService):
         than the call and this member may only just have learned that authentication is enabled.
         Writes are checked again at apply time.
         """
-        users, required = self._node.users, REQUIRED_PERMISSIONS.get(name)
+        users, required = self._member.users, REQUIRED_PERMISSIONS.get(name)
         permit = users.permit_writing if required and required.writes else users.permit_range
 
         async def authorized(request: Any, call: Call) -> Any:
@@ -107,8 +107,8 @@ class RegistryApi(GrpcService):
         """Returns a response header. Revision 0 means the current revision."""
         registry = self._registry
         return pb.Header(
-            cluster_id=registry.node.cluster.id,
-            member_id=registry.node.member_id,
+            cluster_id=registry.member.cluster.id,
+            member_id=registry.member.member_id,
             revision=revision or registry.catalog.revision,
             no_leader=not registry.has_leader,
         )
@@ -140,8 +140,8 @@ class RegistryApi(GrpcService):
         self, request: pb.ConvertChecksRequest, call: Call
     ) -> pb.ConvertChecksResponse:
         """Converts the secrets of checks for a writer, which could also redirect the checks."""
-        name, users = messages.instance_name(request.name), self._node.users
-        await self._node.linearize()
+        name, users = messages.instance_name(request.name), self._member.users
+        await self._member.linearize()
         users.permit_writing(call.principal, instance_key(name))
         stored = decode(request.value, name)
         if request.decrypt:
@@ -158,11 +158,11 @@ class RegistryApi(GrpcService):
         for start in range(0, max(count, 1), limits.HEARTBEAT_CHUNK):
             leases, named = slice_of(request, start)
             with registry.keeping_alive(leases, named, principal):
-                await registry.node.linearize()
+                await registry.member.linearize()
             entries = [registry.catalog.on_lease(lease) for lease in leases]
             names = [entry.name for entry in entries if entry is not None]
             for name in (*names, *named):
-                registry.node.users.permit_writing(principal, instance_key(name))
+                registry.member.users.permit_writing(principal, instance_key(name))
         await self._interceptors.require_valid_user(principal)
 
     def heartbeat(self, call: Call) -> Coroutine[Any, Any, bytes] | None:
@@ -278,7 +278,7 @@ class RegistryApi(GrpcService):
         services = await self._service_lists.load((namespace, prefix), (ANY_SERVICE,), build)
         await reserve_for_task(len(services), call.peer)
         invalid_keys = registry.invalid_keys(namespace)
-        readable_keys = registry.node.users.readable(call.principal, invalid_keys)
+        readable_keys = registry.member.users.readable(call.principal, invalid_keys)
         invalid = messages.invalid_entry_messages({key: invalid_keys[key] for key in readable_keys})
         return serialize(pb.ListServicesResponse(header=header, strays=invalid)) + services
 
@@ -321,7 +321,7 @@ class RegistryApi(GrpcService):
     async def watch(self, request: pb.WatchRequest, call: Call) -> AsyncIterator[bytes]:
         """Streams the current state and then every change, until the client disconnects."""
         registry = self._registry
-        users = registry.node.users
+        users = registry.member.users
         permitted = None
         try:
             key_range = watch_range(request.service)

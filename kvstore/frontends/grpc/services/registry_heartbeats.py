@@ -17,7 +17,7 @@ from kvstore.model.names import InstanceName
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry.limits import HEARTBEAT_CHUNK
 from kvstore.registry.service import RegistryService
-from kvstore.store.node.users import Principal
+from kvstore.store.member.users import Principal
 
 HeartbeatCallback = Callable[[bytes, EtcdError | None], None]
 """Receives the encoded response or an error."""

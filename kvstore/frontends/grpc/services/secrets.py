@@ -12,7 +12,7 @@ from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.model.names import ValidationError
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.pb import secrets_pb2 as pb
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 
 if TYPE_CHECKING:
     from kvstore.security.secret_encryption import SecretCipher
@@ -41,8 +41,10 @@ class SecretService(GrpcService):
 
     path = "/kvstore.secrets.v1.Secrets/"
 
-    def __init__(self, node: Node, interceptors: Interceptors, cipher: SecretCipher | None) -> None:
-        super().__init__(node, interceptors)
+    def __init__(
+        self, member: Member, interceptors: Interceptors, cipher: SecretCipher | None
+    ) -> None:
+        super().__init__(member, interceptors)
         self.cipher = cipher
         self.others: list[_EncryptedStore] = []
         """Further records encrypted with the same keys, which Reseal also re-encrypts."""
@@ -59,7 +61,7 @@ class SecretService(GrpcService):
         key = _key(request.name)
         cipher = await self._require_cipher()
         write = put_op(key, cipher.encrypt(key, request.text))
-        await AsyncKV(self._node, call).txn(rpc_pb2.TxnRequest(success=[write]))
+        await AsyncKV(self._member, call).txn(rpc_pb2.TxnRequest(success=[write]))
         return b""
 
     @rpc("Get")
@@ -67,7 +69,7 @@ class SecretService(GrpcService):
         """Returns a secret's plaintext."""
         key = _key(request.name)
         cipher = await self._require_cipher()
-        kv = await AsyncKV(self._node, call).get(key)
+        kv = await AsyncKV(self._member, call).get(key)
         if kv is None:
             raise EtcdError(Code.NOT_FOUND, "kvstore: secret not found")
         return pb.GetSecretResponse(text=_plaintext(cipher, kv))
@@ -77,7 +79,7 @@ class SecretService(GrpcService):
         """Lists all secret names, each with the ID of its encryption key."""
         cipher = await self._require_cipher()
         response = pb.ListSecretsResponse(newest_key=cipher.active_key_id)
-        async for kv in AsyncKV(self._node, call).scan_prefix(PREFIX, _PAGE):
+        async for kv in AsyncKV(self._member, call).scan_prefix(PREFIX, _PAGE):
             response.secrets.add(name=_name(kv), key=key_id(kv.value))
         return response
 
@@ -86,7 +88,7 @@ class SecretService(GrpcService):
         """Re-encrypts all secrets with the newest key. Older keys are then needed only for past
         revisions and backups."""
         cipher = await self._require_cipher()
-        store = AsyncKV(self._node, call)
+        store = AsyncKV(self._member, call)
         response = pb.ResealResponse(newest_key=cipher.active_key_id)
         async for kv in store.scan_prefix(PREFIX, _PAGE):
             if key_id(kv.value) not in ("", cipher.active_key_id):

@@ -16,8 +16,8 @@ from kvstore.frontends.grpc.authentication import Authenticator, LoginNotApplied
 from kvstore.frontends.grpc.call import MethodTable, StreamWriter, report_denial
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.node import Node
-from kvstore.store.node.users import Principal, UserPermissions
+from kvstore.store.member.member import Member
+from kvstore.store.member.users import Principal, UserPermissions
 
 _FIRST_KEY: Final = b"\x00"
 """The key that an empty key is treated as."""
@@ -32,8 +32,8 @@ def _go_error_text(error: EtcdError) -> str:
 class WatchService:
     """Implements etcdserverpb.Watch."""
 
-    def __init__(self, node: Node, interceptors: Interceptors) -> None:
-        self._node = node
+    def __init__(self, member: Member, interceptors: Interceptors) -> None:
+        self._member = member
         self._interceptors = interceptors
         self._sessions: dict[_WatchSession, None] = {}
         interceptors.authenticator.subscribers.append(self._reauthorize_all)
@@ -45,7 +45,7 @@ class WatchService:
     def watch(self, writer: StreamWriter) -> _WatchSession:
         """Opens a watch stream, which can carry any number of watchers."""
         session = _WatchSession(
-            self._node, self._interceptors.authenticator, writer, self._sessions
+            self._member, self._interceptors.authenticator, writer, self._sessions
         )
         self._sessions[session] = None
         return session
@@ -61,12 +61,12 @@ class _WatchSession:
 
     def __init__(
         self,
-        node: Node,
+        member: Member,
         authenticator: Authenticator,
         writer: StreamWriter,
         sessions: dict[_WatchSession, None],
     ) -> None:
-        self._users = node.users
+        self._users = member.users
         self._authenticator = authenticator
         self._writer = writer
         self._sessions = sessions
@@ -77,7 +77,7 @@ class _WatchSession:
         unchecked."""
         self._auth_task: asyncio.Task[None] | None = None
         """The task that catches up with the cluster before a watch is rejected."""
-        self._stream = node.kv.watches.open(writer.wake, writer.peer)
+        self._stream = member.kv.watches.open(writer.wake, writer.peer)
         self.take = self._stream.take
 
     @property

@@ -350,7 +350,7 @@ def test_release_wakes_only_the_next_waiter(
     first = client.lock(name, ttl=30).acquire()
     waiters = [client.lock(name, ttl=30) for _ in range(3)]
     waiting = [spawn(each.acquire) for each in waiters]
-    watchers = lambda: server.thread.call(lambda: server.node.kv.watches.watchers)  # noqa: E731
+    watchers = lambda: server.thread.call(lambda: server.member.kv.watches.watchers)  # noqa: E731
     until(lambda: watchers() == 3)
     first.release()
     for left in range(2, -1, -1):

@@ -40,7 +40,7 @@ from kvstore.pb import (  # noqa: F401 - for message_types
 )
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse
 from kvstore.server.settings import UsageError, read_settings
-from kvstore.store.node.users import AuthMethod, Principal
+from kvstore.store.member.users import AuthMethod, Principal
 from tests.support.time_limits import until
 
 ACTOR = ("grpc", "ipv4:10.0.0.1:5", "alice", "token")

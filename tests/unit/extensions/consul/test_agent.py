@@ -183,11 +183,11 @@ async def test_ttl_checks_expire_and_recover(tmp_path: Path) -> None:
 async def test_a_slow_registration_does_not_revive_an_expired_check(tmp_path, path, body):
     async with serving(tmp_path, "a", "b") as cluster:
         follower = await cluster.opened.world.follower()
-        api = cluster(follower.node.config.name)
+        api = cluster(follower.member.config.name)
         await api.register("one", Check={"TTL": "2s", "Status": "passing"})
         await asyncio.sleep(4)
         async with lagging(follower):
-            await cluster((await cluster.opened.world.leader()).node.config.name).put("kv/a")
+            await cluster((await cluster.opened.world.leader()).member.config.name).put("kv/a")
             registration = asyncio.create_task(api.put(f"agent/{path}", body))
             await asyncio.sleep(1)
         await registration
@@ -208,7 +208,7 @@ async def test_a_slow_write_does_not_revive_an_expired_check(tmp_path):
     async with serving(tmp_path) as api:
         await api.register("one", Check={"TTL": "2s", "Status": "passing"})
         await asyncio.sleep(4)
-        leases = (await api.opened.world.leader()).node.machine.leases
+        leases = (await api.opened.world.leader()).member.machine.leases
         count = len(leases)
         with patch.object(WriteBatcher, "submit", slowly):
             await api.register("one", Check={"TTL": "2s"})
@@ -277,8 +277,8 @@ async def test_clock_jump_does_not_deregister_services(tmp_path: Path) -> None:
         await api.register("web", Check=check)
         await asyncio.sleep(10)
         (registry,) = api.opened.world.registries.values()
-        ahead_ms = registry.node.wall_ms() + 3_600_000
-        with patch.object(registry.node, "wall_ms", lambda: ahead_ms):
+        ahead_ms = registry.member.wall_ms() + 3_600_000
+        with patch.object(registry.member, "wall_ms", lambda: ahead_ms):
             await asyncio.sleep(20)
             assert list(await api.get("agent/services")) == ["web"]
             await asyncio.sleep(50)
@@ -309,12 +309,12 @@ async def test_unchanged_check_updates_write_nothing(tmp_path: Path) -> None:
         for each in ("a", "b:1", "b:2"):
             await api.put(f"agent/check/pass/service:{each}")
         (registry,) = api.opened.world.registries.values()
-        before = registry.node.revision
+        before = registry.member.revision
         for each in ("a", "b:1", "b:2"):
             await api.put(f"agent/check/pass/service:{each}?note=other")
             update = {"Status": "passing", "Output": "more"}
             await api.put(f"agent/check/update/service:{each}", update)
-        assert registry.node.revision == before
+        assert registry.member.revision == before
 
 
 @on_loop

@@ -15,8 +15,8 @@ from tests.unit.extensions.consul.api import json_of, serving
 async def test_health_reflects_each_members_state(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         world = api.opened.world
-        leader, follower = (await world.leader()).node, (await world.follower()).node
-        nodes = [each.node for each in world.registries.values()]
+        leader, follower = (await world.leader()).member, (await world.follower()).member
+        nodes = [each.member for each in world.registries.values()]
         await until_async(
             lambda: all(len(n.cluster.connected_members) == 2 and n.leader_id for n in nodes)
         )

@@ -36,7 +36,7 @@ async def test_leader_transfers_fail_no_request(tmp_path: Path, rounds: int) -> 
 
         async def transfer() -> None:
             for name in "bac" * rounds:
-                await world.nodes.have_lead(world.registries[name].node)
+                await world.nodes.have_lead(world.registries[name].member)
 
         transfers = asyncio.create_task(transfer())
 

@@ -13,7 +13,7 @@ from kvstore.extensions.consul.model.keys import EVENTS
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import http_frontends
 from tests.unit.extensions.consul.api import json_of
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 
 @on_loop

@@ -11,7 +11,7 @@ from kvstore.extensions.consul import key_cache
 from kvstore.extensions.consul.key_cache import sync_keys
 from kvstore.pb.kv_pb2 import Event, KeyValue
 from kvstore.pb.rpc_pb2 import RangeResponse, WatchResponse
-from kvstore.store.node.results import ReadResult
+from kvstore.store.member.results import ReadResult
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 

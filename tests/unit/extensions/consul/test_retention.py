@@ -11,15 +11,15 @@ from kvstore.extensions.consul.component import delete_expired_tokens
 from kvstore.extensions.consul.kv.orphans import delete_orphaned_notes
 from kvstore.extensions.consul.model.keys import NOTES, ROOT
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
-from kvstore.store.node.users import MEMBER, AuthChange
+from kvstore.store.member.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.acl.test_acl import node_of, secured
 from tests.unit.extensions.consul.acl.test_faults import record
 from tests.unit.extensions.consul.api import json_of, serving
 from tests.unit.extensions.mesh.services.test_retention import keys
-from tests.unit.store.node.maintenance.test_space import compact
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.maintenance.test_space_manager import compact
+from tests.unit.store.member.nodes import put
 
 
 @on_loop

@@ -35,10 +35,10 @@ async def test_a_stall_past_the_grace_period(tmp_path, user, dirty_ms, delay_s, 
         instance = record(leaseInfo=lease, lastDirtyTimestamp=100)
         assert (await client.post(instance, headers=owner)).status == 204
         async with lagging(follower):
-            await client.post(record(host="other"), headers=owner, member=leader.node.config.name)
+            await client.post(record(host="other"), headers=owner, member=leader.member.config.name)
             changes = Observer(leader, None)
             await asyncio.sleep(delay_s)
-            path, behind = f"apps/PAY/h1?lastDirtyTimestamp={dirty_ms}", follower.node.config.name
+            path, behind = f"apps/PAY/h1?lastDirtyTimestamp={dirty_ms}", follower.member.config.name
             heartbeat = asyncio.create_task(client.put(path, headers=sender, member=behind))
             await asyncio.sleep(4)
             assert not heartbeat.done()

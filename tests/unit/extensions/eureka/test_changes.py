@@ -125,7 +125,7 @@ async def test_a_heartbeat_writes_nothing(tmp_path: Path) -> None:
     async with eureka(tmp_path) as client:
         assert await client.put("apps/PAY/h1") == 404
         assert (await client.post(record(lastDirtyTimestamp="100"))).status == 204
-        node = client.frontends.world.registries["a"].node
+        node = client.frontends.world.registries["a"].member
         revision = node.revision
         response = await client.request("PUT", "apps/PAY/h1")
         assert (response.status, response.headers["Content-Length"]) == (200, "0")

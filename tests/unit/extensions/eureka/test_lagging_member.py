@@ -16,7 +16,7 @@ async def test_writes_are_based_on_the_current_state(tmp_path: Path) -> None:
     async with eureka(tmp_path, "a", "b") as client:
         world = client.frontends.world
         leader, follower = await world.leader(), await world.follower()
-        ahead, behind = leader.node.config.name, follower.node.config.name
+        ahead, behind = leader.member.config.name, follower.member.config.name
 
         async def register(member: str, host: str, **fields: Any) -> None:
             response = await client.post(record(host=host, **fields), member=member)
@@ -65,7 +65,7 @@ async def test_an_expired_instance_is_not_up_while_it_registers_as_starting(tmp_
     async with eureka(tmp_path, "a", "b") as client:
         world = client.frontends.world
         leader, follower = await world.leader(), await world.follower()
-        ahead, behind = leader.node.config.name, follower.node.config.name
+        ahead, behind = leader.member.config.name, follower.member.config.name
         lease = {"durationInSecs": 10, "renewalIntervalInSecs": 5}
         await client.post(record(host="one", leaseInfo=lease), member=ahead)
         await asyncio.sleep(11)
@@ -92,7 +92,7 @@ async def test_removing_an_override_does_not_revive_an_expired_instance(tmp_path
         async with lagging(follower):
             await asyncio.sleep(11)
             changes = Observer(leader, None)
-            path, behind = "apps/PAY/one/status?value=DOWN", follower.node.config.name
+            path, behind = "apps/PAY/one/status?value=DOWN", follower.member.config.name
             removal = asyncio.create_task(client.request("DELETE", path, member=behind))
             await asyncio.sleep(1)
         assert (await removal).status == 200

@@ -192,6 +192,6 @@ async def test_status_page(tmp_path: Path) -> None:
         # Any client with permission can write a self-preservation record.
         held = rb'{"state":"holding","silent":"\ud83d","of":26}'
         item = BatchItem(b"/kvstore/guards/default/many", ANY_REVISION, BatchAction.PUT_KEEP, held)
-        await client.frontends.world.registries["a"].node.kv.write_batch_async([item])
+        await client.frontends.world.registries["a"].member.kv.write_batch_async([item])
         await until_async(lambda: registry.catalog.self_preservation, "the record is applied")
         assert "? of 26 instances" in (await client.frontends.get("/")).text

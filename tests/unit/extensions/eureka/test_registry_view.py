@@ -27,7 +27,7 @@ from kvstore.registry.catalog import (
     Subscription,
 )
 from kvstore.registry.response_cache import ResponseCache
-from kvstore.store.node.users import UserPermissions
+from kvstore.store.member.users import UserPermissions
 from kvstore.store.statemachine.auth.permissions import KeyRanges
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import within_s

@@ -17,7 +17,7 @@ from kvstore.extensions.tracing.grpc_calls import trace_methods
 from kvstore.extensions.tracing.requests import RequestTrace, Sampler, sampled_flag
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.server.settings import UsageError, read_settings
-from kvstore.store.node.stages import Stage, StageRecorder, TraceScope, current_traces
+from kvstore.store.member.stages import Stage, StageRecorder, TraceScope, current_traces
 from kvstore.store.statemachine.command import CommandKind, encode
 from raft.types import Entry, EntryKind
 from tests.support.event_loops import run_simulated

@@ -101,7 +101,7 @@ async def test_interrupted_mesh_view_does_not_block_later_reports(
     monkeypatch.setattr(limits, "TRAFFIC_S", 0.0)
     async with site(tmp_path) as opened:
         (registry,) = opened.world.registries.values()
-        submit = registry.node.write_async
+        submit = registry.member.write_async
 
         async def leave(kind: int, *rest: Any) -> Any:
             if kind == CommandKind.PUT:
@@ -109,7 +109,7 @@ async def test_interrupted_mesh_view_does_not_block_later_reports(
             return await submit(kind, *rest)
 
         with monkeypatch.context() as patched:
-            patched.setattr(registry.node, "write_async", leave)
+            patched.setattr(registry.member, "write_async", leave)
             await fetch_json(opened, "GET", "/api/v1/mesh/calls")
         await fetch_json(opened, "GET", "/api/v1/mesh/calls")
         body = await fetch_json(opened, "GET", f"/api/v1/keys?prefix={WATCHERS_PREFIX.decode()}")

@@ -136,9 +136,9 @@ async def test_no_key_change_is_missed(tmp_path: Path) -> None:
                 ("delete", "a/1", ""),
             ]
         # Compacted history cannot be sent.
-        node = opened.world.registries["a"].node
+        node = opened.world.registries["a"].member
         from kvstore.pb.rpc_pb2 import CompactionRequest
-        from kvstore.store.node.node import CommandKind
+        from kvstore.store.member.member import CommandKind
 
         compact = CompactionRequest(revision=node.revision)
         await node.write_async(CommandKind.COMPACT, compact.SerializeToString())

@@ -12,13 +12,13 @@ from tests.support.event_loops import on_loop
 from tests.support.mesh.gateway_api import gateway
 from tests.support.ui.site import site
 from tests.unit.registry.cluster import payment, register
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 
 @on_loop
 async def test_a_gateway_at_another_member_programs_a_listener(tmp_path: Path) -> None:
     async with site(tmp_path, "a", "b") as opened:
-        node = (await opened.world.leader()).node
+        node = (await opened.world.leader()).member
         (other,) = (
             api.parts.get(MeshComponents)
             for name, api in opened.apis.items()

@@ -13,7 +13,7 @@ from kvstore.frontends.http import time_slicing
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog, CatalogEntry
-from kvstore.store.node.users import UserPermissions
+from kvstore.store.member.users import UserPermissions
 from kvstore.store.statemachine.auth.permissions import KeyRanges
 from tests.support.event_loops import on_loop
 

@@ -12,7 +12,7 @@ from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from tests.support.time_limits import until_async
 from tests.support.zookeeper import frames as zk
 from tests.support.zookeeper.decoding import decode_request
-from tests.unit.store.node.nodes import Nodes, running
+from tests.unit.store.member.nodes import Nodes, running
 
 PREFIX = b"/zookeeper/"
 

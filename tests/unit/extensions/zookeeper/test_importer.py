@@ -87,7 +87,7 @@ class Source:
 @asynccontextmanager
 async def member(directory: Path) -> AsyncIterator[tuple[Tree, str]]:
     async with registry_cluster(directory, "a") as cluster:
-        node = cluster.registries["a"].node
+        node = cluster.registries["a"].member
         api, tree = build_api(node), Tree(node, b"/zookeeper/")
         api.parts.get(ZooKeeperService).importer = partial(
             import_nodes, tree, settings=ZooKeeperSettings()
@@ -141,9 +141,9 @@ async def test_tree_is_copied_and_repeating_changes_nothing(tmp_path: Path) -> N
         assert await copy(source, address, dry_run=True, **options) == expected
         assert await tree.read(lambda view: view.get("/q")) is None
         assert await copy(source, address, **options) == expected
-        revision = tree.node.revision
+        revision = tree.member.revision
         assert await copy(source, address, **options) == reported
-        assert tree.node.revision == revision
+        assert tree.member.revision == revision
         lock, queue = await tree.read(lambda view: (view.export("/lock"), view.export("/q")))
         assert lock and lock.flags == CreateMode.CONTAINER
         assert queue and (queue.data, queue.ctime, queue.mtime, queue.version) == (None, 10, 20, 3)
@@ -261,11 +261,11 @@ async def test_revision_is_raised_before_the_copy(tmp_path: Path) -> None:
     source.zxid = 0x5_0000_1234
     async with member(tmp_path) as (tree, address):
         await copy(source, address, raise_revision=True, dry_run=True)
-        assert tree.node.revision < 100 and "raise-revision" not in tree.node.machine.features
+        assert tree.member.revision < 100 and "raise-revision" not in tree.member.machine.features
         for _ in range(2):
             await copy(source, address, raise_revision=True)
             node = await tree.read(lambda view: view.get("/a"))
-            assert node and node.stat.czxid == tree.node.revision == 0x6_0000_0001
+            assert node and node.stat.czxid == tree.member.revision == 0x6_0000_0001
 
 
 @in_real_time("uses grpcio")

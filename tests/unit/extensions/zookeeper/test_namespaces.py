@@ -16,7 +16,7 @@ from kvstore.extensions.zookeeper.bridge.bridge import Bridge
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from kvstore.model.instances import Instance
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.store.node.users import MEMBER, AuthChange, AuthMethod, Principal
+from kvstore.store.member.users import MEMBER, AuthChange, AuthMethod, Principal
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.znodes import OPEN_ACL, SUPER, Create, Delete, Reap, SetData
 from kvstore.store.statemachine.znodes.paths import Keys
@@ -66,12 +66,12 @@ async def lists(member: Member, directory: str, expected: dict[str, str]) -> Non
 
 async def grant(member: Member, prefix: bytes, kind: str = "READWRITE") -> None:
     perm = {"key": prefix, "range_end": prefix[:-1] + b"0", "permType": kind}
-    await change(member.node, AuthChange.ROLE_GRANT_PERMISSION, MEMBER, name="app", perm=perm)
+    await change(member.member, AuthChange.ROLE_GRANT_PERMISSION, MEMBER, name="app", perm=perm)
 
 
 async def put_key(member: Member, key: bytes, value: bytes) -> None:
     request = PutRequest(key=key, value=value)
-    await member.node.write_async(CommandKind.PUT, request.SerializeToString(), MEMBER)
+    await member.member.write_async(CommandKind.PUT, request.SerializeToString(), MEMBER)
 
 
 @asynccontextmanager
@@ -79,17 +79,19 @@ async def secured(directory: Path) -> AsyncIterator[tuple[Member, FakeClient]]:
     """Yields a member, and a client that can write the tree and read every service."""
     async with members(directory, "a") as (member,):
         for name in ("root", "app"):
-            await change(member.node, AuthChange.USER_ADD, name=name, options={"no_password": True})
-            await change(member.node, AuthChange.ROLE_ADD, name=name)
-            await change(member.node, AuthChange.USER_GRANT_ROLE, user=name, role=name)
+            await change(
+                member.member, AuthChange.USER_ADD, name=name, options={"no_password": True}
+            )
+            await change(member.member, AuthChange.ROLE_ADD, name=name)
+            await change(member.member, AuthChange.USER_GRANT_ROLE, user=name, role=name)
         await grant(member, PREFIX)
         await grant(member, b"/kvstore/services/", "READ")
         await grant(member, b"/kvstore/services/default/sentinel/")
         await member.service.create_namespace("prod")
         await member.write(Create("/services"))
-        await member.node.users.change(AuthChange.ENABLE, b"", None)
-        server = ZooKeeperServer(member.node, PREFIX)
-        bridge = Bridge(member.node, member.catalog, member.tree, "/services")
+        await member.member.users.change(AuthChange.ENABLE, b"", None)
+        server = ZooKeeperServer(member.member, PREFIX)
+        bridge = Bridge(member.member, member.catalog, member.tree, "/services")
         server.write_policy = bridge.ownership
         server.start()
         try:

@@ -30,7 +30,7 @@ from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.support.zookeeper import frames as zk
 from tests.unit.extensions.zookeeper.sessions import PREFIX, FakeClient, event_of, serving
-from tests.unit.store.node.nodes import forget_logs
+from tests.unit.store.member.nodes import forget_logs
 
 
 @pytest.mark.patches
@@ -89,7 +89,7 @@ async def test_a_response_precedes_the_events_of_later_writes_in_its_commit(
 @on_loop
 async def test_a_session_lives_while_its_backlog_is_processed_and_no_longer(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
-        node = server.tree.node
+        node = server.tree.member
         client = await FakeClient(server).connect(4000)
         await client.call(zk.create("/lock", b"", zk.EPHEMERAL))
         write = node.write
@@ -117,7 +117,7 @@ async def test_a_backlog_does_not_keep_a_client_that_stops_reading_alive(tmp_pat
         client = await FakeClient(server).connect(4000)
         client.session.pause_writing()
         client.pipeline(*[zk.PING] * pipeline.MAX_QUEUED_REQUESTS)
-        await until_async(lambda: not server.tree.node.machine.leases, timeout_s=30)
+        await until_async(lambda: not server.tree.member.machine.leases, timeout_s=30)
         assert client.closed
 
 
@@ -126,7 +126,7 @@ async def test_pipelined_writes_survive_a_leader_change_without_gaps(tmp_path: P
     async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, follower, _)):
         client = await FakeClient(follower).connect()
         await client.call(zk.create("/a"))
-        nodes.network.isolate(leader.tree.node.member_id)
+        nodes.network.isolate(leader.tree.member.member_id)
         for version in range(300):
             client.pipeline(zk.set_data("/a", b"", version))
             if version % 10 == 0:
@@ -140,11 +140,11 @@ async def test_a_session_leaves_a_partitioned_member_in_time(tmp_path: Path) -> 
     async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, first, second)):
         old = await FakeClient(first).connect(4000)
         await old.call(zk.create("/lock", b"", zk.EPHEMERAL))
-        nodes.network.isolate(first.tree.node.member_id)
-        began = first.tree.node.clock()
+        nodes.network.isolate(first.tree.member.member_id)
+        began = first.tree.member.clock()
         old.pipeline(zk.create("/late"))
         await until_async(lambda: old.closed)
-        assert first.tree.node.clock() - began < 3.5
+        assert first.tree.member.clock() - began < 3.5
         assert not old.frames
 
         new = await FakeClient(second).connect(4000, old.connected)
@@ -174,9 +174,9 @@ async def test_expiry_deletes_ephemeral_nodes_in_one_revision(tmp_path: Path) ->
         for path in ("/x", "/y"):
             await owner.call(zk.create(path, b"", zk.EPHEMERAL))
             await watcher.call(zk.get_data(path, watch=True))
-        began = server.tree.node.clock()
+        began = server.tree.member.clock()
         x, y = await watcher.receive(2)
-        assert server.tree.node.clock() - began > 3.5
+        assert server.tree.member.clock() - began > 3.5
         assert (event_of(x), event_of(y)) == ((zk.DELETED, "/x"), (zk.DELETED, "/y"))
         assert x.zxid == y.zxid
         assert owner.closed
@@ -215,7 +215,7 @@ async def test_ephemeral_nodes_do_not_wait_for_the_cleanup_of_containers(tmp_pat
         with patch.object(tree, "write", Mock(return_value=asyncio.Future())) as endless_cleanup:
             await until_async(lambda: endless_cleanup.called, timeout_s=30)
             revoke = rpc_pb2.LeaseRevokeRequest(ID=owner.connected.session)
-            await tree.node.write_async(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
+            await tree.member.write_async(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
             assert event_of((await successor.receive(1))[0]) == (zk.DELETED, "/leader")
 
 
@@ -245,7 +245,7 @@ async def test_a_large_commit_at_the_end_of_a_replay_is_published_once(
         monkeypatch.setattr(write_txn, "CHANGES_MAX", 1)
         monkeypatch.setattr("kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES", 1)
         paths = ["/a", "/b", "/c"]
-        unwritten, read = paths[1:], tree.node.kv.read_async
+        unwritten, read = paths[1:], tree.member.kv.read_async
 
         async def read_then_commit(start: Any, **options: Any) -> Any:
             result = await read(start, **options)
@@ -253,7 +253,7 @@ async def test_a_large_commit_at_the_end_of_a_replay_is_published_once(
                 await tree.write([Create(unwritten.pop(0))])
             return result
 
-        with patch.object(tree.node.kv, "read_async", read_then_commit):
+        with patch.object(tree.member.kv, "read_async", read_then_commit):
             await tree.write([Create(paths[0])])
             assert [event_of(each)[1] for each in await client.receive(3)] == paths
             assert (await client.call(zk.get_data(paths[-1]))).error == 0
@@ -272,13 +272,13 @@ async def test_steady_writes_do_not_keep_the_tree_behind(
         monkeypatch.setattr("kvstore.extensions.zookeeper.tree._WATCHED_CHANGES_MAX", 2)
         put, puts = rpc_pb2.PutRequest(key=key).SerializeToString(), 0
         committed, applied = Mock(), Mock()
-        tree.node.kv.subscribe(committed)
+        tree.member.kv.subscribe(committed)
 
         multi = asyncio.create_task(tree.write([Create(f"/{n}") for n in range(20)]))
         while not reader.frames:
             assert committed.call_count < 100
             while puts < applied.call_count + 16:
-                tree.node.write(CommandKind.PUT, put, applied)
+                tree.member.write(CommandKind.PUT, put, applied)
                 puts += 1
             if multi.done() and not reader.session.queued:
                 reader.pipeline(zk.get_data("/19"))
@@ -387,7 +387,7 @@ async def test_a_member_with_another_prefix_does_not_report_an_expiry(
 ) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         client = await FakeClient(server).connect()
-        other = ZooKeeperServer(server.tree.node, b"/other/")
+        other = ZooKeeperServer(server.tree.member, b"/other/")
         other.start()
         moved = await FakeClient(other).connect(resume=client.connected)
         await other.stop()
@@ -402,13 +402,13 @@ async def test_watches_survive_a_snapshot(tmp_path: Path, compacted: bool) -> No
         client = await FakeClient(follower).connect()
         await client.call(zk.create("/a"))
         seen = (await client.call(zk.get_data("/a", watch=True))).zxid
-        nodes.network.isolate(follower.tree.node.member_id)
+        nodes.network.isolate(follower.tree.member.member_id)
         await leader.tree.write([Delete("/a")])
         await leader.tree.write([Create("/b")])
         if compacted:
             request = rpc_pb2.CompactionRequest(revision=leader.tree.revision)
-            await leader.tree.node.write_async(CommandKind.COMPACT, request.SerializeToString())
-        await forget_logs(leader.tree.node, other.tree.node)
+            await leader.tree.member.write_async(CommandKind.COMPACT, request.SerializeToString())
+        await forget_logs(leader.tree.member, other.tree.member)
         nodes.network.cuts.clear()
         if compacted:
             await until_async(lambda: client.closed)
@@ -489,7 +489,7 @@ async def test_requests_without_a_login_do_not_extend_a_resumed_connection(tmp_p
         await asyncio.sleep(0.3)
         client.pipeline(zk.PING)
         assert client.closed and not client.frames
-        assert session.session in server.tree.node.machine.leases
+        assert session.session in server.tree.member.machine.leases
 
 
 @on_loop
@@ -525,7 +525,7 @@ async def test_resuming_without_permission_does_not_extend_a_lock(
     tmp_path: Path, may_read: bool
 ) -> None:
     async with serving(tmp_path, "a", "b", "c") as (_, servers):
-        node = servers[0].tree.node
+        node = servers[0].tree.member
         client = await FakeClient(servers[0]).connect(4000)
         session = client.connected
         assert (await client.call(zk.create("/lock", b"", zk.EPHEMERAL))).error == 0
@@ -566,7 +566,7 @@ async def test_a_new_leader_restarts_the_time_for_a_login(tmp_path: Path) -> Non
         for delay_s, accepted in ((0, True), (3.8, True), (0.4, False)):
             await asyncio.sleep(delay_s)
             assert (await resume_before_login(leader, session)).closed != accepted
-        await nodes.have_lead(follower.tree.node)
+        await nodes.have_lead(follower.tree.member)
         await nodes.leader_of_all()
         assert not (await resume_before_login(leader, session)).closed
 
@@ -620,7 +620,7 @@ async def test_a_late_request_is_answered_only_if_it_renews_the_session(
         client = await FakeClient(follower).connect(10_000)
         await asyncio.sleep(9)
         if partitioned:
-            nodes.network.isolate(follower.tree.node.member_id)
+            nodes.network.isolate(follower.tree.member.member_id)
         client.pipeline(zk.PING, zk.get_data("/"))
         await until_async(lambda: client.closed or len(client.frames) == 2, timeout_s=3)
         assert (client.closed, len(client.frames)) == ((True, 0) if partitioned else (False, 2))
@@ -628,7 +628,7 @@ async def test_a_late_request_is_answered_only_if_it_renews_the_session(
             client.frames.clear()
             await asyncio.sleep(9)
             assert (await client.call(zk.create("/lock", b"", zk.EPHEMERAL))).error == 0
-            await until_async(lambda: not follower.tree.node.machine.leases, timeout_s=13)
+            await until_async(lambda: not follower.tree.member.machine.leases, timeout_s=13)
 
 
 @on_loop
@@ -636,10 +636,10 @@ async def test_a_late_close_takes_effect_if_the_client_disconnects_at_once(tmp_p
     async with serving(tmp_path, "a", "b", "c") as (_, (_, follower, _)):
         client = await FakeClient(follower).connect(10_000)
         await asyncio.sleep(7.5)
-        assert client.connected.session in follower.tree.node.machine.leases
+        assert client.connected.session in follower.tree.member.machine.leases
         client.pipeline(zk.CLOSE)
         client.session.connection_lost()
-        await until_async(lambda: not follower.tree.node.machine.leases, timeout_s=2)
+        await until_async(lambda: not follower.tree.member.machine.leases, timeout_s=2)
 
 
 @on_loop
@@ -677,7 +677,7 @@ async def test_only_the_response_to_a_single_request_is_flushed_at_once(tmp_path
 async def test_follower_delays_changes_only_without_watches(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as (_, (leader, follower, _)):
         writer, reader = await FakeClient(leader).connect(), await FakeClient(follower).connect()
-        with patch("kvstore.store.node.loop.APPLY_DELAY_S", 60.0):
+        with patch("kvstore.store.member.loop.APPLY_DELAY_S", 60.0):
             await asyncio.sleep(0.1)
             created = await writer.call(zk.create("/a"))
             await asyncio.sleep(0.1)

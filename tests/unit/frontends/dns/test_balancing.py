@@ -162,7 +162,8 @@ CASES = {
     },
     **{
         f"node {address.__name__}": Case(
-            "n1.node.consul A", [service("web", each, "n1", At=address(each)) for each in range(4)]
+            "n1.node.consul A",
+            [service("web", each, "n1", At=address(each)) for each in range(4)],
         )
         for address in (v4, host)
     },

@@ -91,7 +91,7 @@ async def test_cached_responses_match_uncached_under_random_changes(
         for step in range(steps):
             if step % 20 == 19:  # as when a snapshot is installed
                 leader.catalog.load()
-            await leader.node.kv.write_batch_async([random_change(rng)])
+            await leader.member.kv.write_batch_async([random_change(rng)])
             await leader.catalog.wait_in_sync()
             auth = users(
                 "finder", enabled=step % 17 > 14, name="dns" if step < 0.8 * steps else "other"

@@ -298,7 +298,7 @@ async def test_fake_catalog_matches_real_catalog(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as created:
         leader = await created.leader()
         requested = [instance(f"p-{each}", f"10.0.0.{each}", ttl_s=9) for each in range(1, 4)]
-        await register(leader.node, *requested)
+        await register(leader.member, *requested)
         async with serve_dns(leader.catalog) as real, serve_dns(FakeCatalog(*requested)) as fake:
             for kind in ("A", "SRV", "TXT", "ANY"):
                 assert (await real.tcp(NAME, kind)).answer == (await fake.tcp(NAME, kind)).answer

@@ -24,20 +24,20 @@ EXTERNAL = os.environ.get("KVSTORE_API_TARGET", "")
 class Local(Served):
     """The complete gRPC API on top of a LocalNode."""
 
-    node: LocalNode
+    member: LocalNode
     api: GrpcApi
 
     def __init__(self, **changes: object) -> None:
         def build() -> object:
-            self.node = LocalNode(**changes)
-            self.node.start()
-            self.api = build_api(self.node)
+            self.member = LocalNode(**changes)
+            self.member.start()
+            self.api = build_api(self.member)
             return self.api.table
 
         super().__init__(build)  # type: ignore[arg-type]
 
     def close(self) -> None:
-        self.thread.call(self.node.stop)
+        self.thread.call(self.member.stop)
         super().close()
 
 

@@ -18,18 +18,18 @@ from kvstore.base.metrics import Metrics
 from kvstore.errors import EtcdError
 from kvstore.frontends.grpc.call import Call
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.callbacks import Done, awaited
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.backups import Pack
-from kvstore.store.node.leases.calls import LeaseCalls
-from kvstore.store.node.results import LeaseTimes, NodeStatus, ReadResult
-from kvstore.store.node.users import Users
+from kvstore.store.member.callbacks import Done, awaited
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.data.backups import Pack
+from kvstore.store.member.leases.calls import LeaseCalls
+from kvstore.store.member.results import LeaseTimes, MemberStatus, ReadResult
+from kvstore.store.member.users import Users
 from kvstore.store.statemachine import AuthState, Job, Principal, StateView
 from kvstore.store.statemachine.command import CommandKind, encode, encode_as, expiry_payload
 from kvstore.store.statemachine.features import KNOWN, features_payload
 from kvstore.store.statemachine.jobs import run
 from kvstore.store.statemachine.machine import StateMachine
-from kvstore.store.statemachine.membership import Member
+from kvstore.store.statemachine.membership import MemberRecord
 from kvstore.store.watch.hub import WatchHub
 from raft.types import Entry, EntryKind
 from tests.support.memory_store import MemoryStore
@@ -39,7 +39,7 @@ MEMBER_ID = 0x8E9E05C52164694D
 CLUSTER_ID = 0xCDF818194E3A8C32
 
 
-def config(**changes: Any) -> NodeConfig:
+def config(**changes: Any) -> MemberConfig:
     """A configuration that needs no disk and no peers."""
     values: dict[str, Any] = {
         "name": "local",
@@ -49,7 +49,7 @@ def config(**changes: Any) -> NodeConfig:
         "advertise_client_urls": ("http://localhost:2379",),
         "initial_cluster": {},
     }
-    return NodeConfig(**(values | changes))
+    return MemberConfig(**(values | changes))
 
 
 class LocalUsers(Users):
@@ -61,7 +61,7 @@ class LocalUsers(Users):
 
     @property
     def applied_index(self) -> int:
-        return self._node.machine.applied_index
+        return self._member.machine.applied_index
 
     last_index = applied_index
 
@@ -70,7 +70,7 @@ class LocalUsers(Users):
 
     async def _allow(self, feature: str) -> None:
         features = features_payload({feature: KNOWN[feature]}, [MEMBER_ID])
-        await self._node.write_async(CommandKind.FEATURES, features)
+        await self._member.write_async(CommandKind.FEATURES, features)
 
 
 class LocalLeases(LeaseCalls):
@@ -141,7 +141,11 @@ class LocalNode:
         """Offset added to both clocks."""
         self.machine = StateMachine(MemoryStore(StateMachine.TABLES))
         self.machine.bootstrap(
-            [Member(MEMBER_ID, "local", ("http://localhost:2380",), ("http://localhost:2379",))],
+            [
+                MemberRecord(
+                    MEMBER_ID, "local", ("http://localhost:2380",), ("http://localhost:2379",)
+                )
+            ],
             index=1,
             term=1,
         )
@@ -344,26 +348,26 @@ class LocalNode:
 
     async def add(
         self, peer_urls: list[str], is_learner: bool, _principal: object
-    ) -> tuple[Member, list[Member]]:
-        member = Member(77, "", tuple(peer_urls), (), is_learner)
+    ) -> tuple[MemberRecord, list[MemberRecord]]:
+        member = MemberRecord(77, "", tuple(peer_urls), (), is_learner)
         return member, [member, *self.machine.members.values()]
 
-    async def remove(self, member_id: int, _principal: object) -> list[Member]:
+    async def remove(self, member_id: int, _principal: object) -> list[MemberRecord]:
         if member_id not in self.machine.members:
             raise errors.MEMBER_NOT_FOUND
         return []
 
     async def update(
         self, member_id: int, peer_urls: list[str], _principal: object
-    ) -> list[Member]:
+    ) -> list[MemberRecord]:
         if member_id not in self.machine.members:
             raise errors.MEMBER_NOT_FOUND
         return [self.machine.members[member_id]._replace(peer_urls=tuple(peer_urls))]
 
-    async def promote(self, member_id: int, _principal: object) -> list[Member]:
+    async def promote(self, member_id: int, _principal: object) -> list[MemberRecord]:
         raise errors.MEMBER_NOT_LEARNER
 
-    async def members(self, linearizable: bool) -> list[Member]:
+    async def members(self, linearizable: bool) -> list[MemberRecord]:
         return list(self.machine.members.values())
 
     def alarms(self) -> list[tuple[int, int]]:
@@ -397,9 +401,9 @@ class LocalNode:
             raise errors.BAD_LEADER_TRANSFEREE
         self.moved_to = target
 
-    def endpoint(self) -> NodeStatus:
+    def endpoint(self) -> MemberStatus:
         index = self.machine.applied_index
-        return NodeStatus(
+        return MemberStatus(
             "3.6.0", 4096, 2048, self.leader_id, index, 2, index, [], self.is_learner, "3.6.0", 1
         )
 

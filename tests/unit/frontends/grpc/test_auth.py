@@ -52,15 +52,15 @@ class Server(Served):
 
     def __init__(self, **logins: Any) -> None:
         def build() -> Any:
-            self.node = LocalNode()
-            self.node.start()
+            self.member = LocalNode()
+            self.member.start()
             config = token_kinds.logins(LoginConfig(bcrypt_cost=4, **logins))
-            return build_api(self.node, None, config).table  # type: ignore[arg-type]
+            return build_api(self.member, None, config).table  # type: ignore[arg-type]
 
         super().__init__(build)
 
     def close(self) -> None:
-        self.thread.call(self.node.stop)
+        self.thread.call(self.member.stop)
         super().close()
 
 
@@ -408,9 +408,9 @@ def test_idle_token_expires_but_its_watches_continue() -> None:
         stream.send(create(b"a/1"))
         assert stream.receive().created
         for _ in range(2):
-            server.node.later_s += 299
+            server.member.later_s += 299
             assert outcome(client.put, b"a/2") == "OK"
-        server.node.later_s += 301
+        server.member.later_s += 301
         assert outcome(client.put, b"a/2") == BAD_TOKEN
         root = world.log_in("root")
         for value in (b"1", b"2"):

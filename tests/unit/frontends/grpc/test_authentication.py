@@ -73,7 +73,7 @@ def test_gateway_certificate_does_not_identify_a_user(identities: Authenticator)
 def test_token_takes_precedence_over_certificate_even_if_invalid(identities: Authenticator) -> None:
     tokens = []
     login = login_payload("root", digest_of("letters"), identities.auth.revision)
-    identities._node.write(
+    identities._member.write(
         CommandKind.LOGIN,
         login,
         lambda result, _error: tokens.append(f"letters.{int.from_bytes(result.body)}"),

@@ -224,7 +224,7 @@ async def test_every_method_enforces_its_rule(tmp_path: Path) -> None:
         vault = SecretCipher(str(tmp_path / "keys"))
         await vault.open()
         logins = token_kinds.logins()
-        table = build_api(registry.node, registry.service, logins, vault).table
+        table = build_api(registry.member, registry.service, logins, vault).table
         front = transport(table)
         (address,) = await front.listen("127.0.0.1:0")
         await front.start()

@@ -18,19 +18,19 @@ from kvstore.frontends.grpc.keys import AsyncKV
 from kvstore.frontends.grpc.services.auth import PasswordLogin
 from kvstore.pb import rpc_pb2
 from kvstore.pb import v3election_pb2 as pb
-from kvstore.store.node.node import Node
-from kvstore.store.node.users import AuthChange
+from kvstore.store.member.member import Member
+from kvstore.store.member.users import AuthChange
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
 from tests.support.in_process.apis import build_api
 from tests.unit.frontends.grpc.test_users_on_members import CONFIG, change
-from tests.unit.store.node.nodes import put, running
+from tests.unit.store.member.nodes import put, running
 
 pytestmark = pytest.mark.integration
 
 
 @asynccontextmanager
-async def observing(tmp_path: Path) -> AsyncIterator[tuple[Node, Any, AsyncIterator[bytes]]]:
+async def observing(tmp_path: Path) -> AsyncIterator[tuple[Member, Any, AsyncIterator[bytes]]]:
     """Yields a member, root's call, and its stream that observes the election "a"."""
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]

@@ -21,16 +21,16 @@ from kvstore.frontends.grpc.http2.responses import PREFIX, PREFIX_BYTES
 from kvstore.frontends.grpc.http2.sessions import BidiCall
 from kvstore.frontends.grpc.services.auth import PasswordLogin
 from kvstore.pb import rpc_pb2
-from kvstore.store.node.limits import RENEWAL_BATCH
-from kvstore.store.node.node import Node
-from kvstore.store.node.users import MEMBER, AuthChange
+from kvstore.store.member.limits import RENEWAL_BATCH
+from kvstore.store.member.member import Member
+from kvstore.store.member.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
 from tests.support.in_process.apis import build_api
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.frontends.grpc.test_users_on_members import CONFIG, Frontend, add, change
-from tests.unit.store.node.nodes import Nodes, grant, running
+from tests.unit.store.member.nodes import Nodes, grant, running
 
 PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 
@@ -38,10 +38,10 @@ PATH = "/etcdserverpb.Lease/LeaseKeepAlive"
 class GoClient:
     """A connection to one member that sends the same frames as grpc-go."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Member) -> None:
         loop = asyncio.get_running_loop()
         api = build_api(node, None, CONFIG)
-        self.node = node
+        self.member = node
         self.method = api.table.get(PATH)
         self.logins = PasswordLogin(node, api.interceptors.authenticator, CONFIG)
         dispatcher = Dispatcher(api.table, 2000, Deadlines(loop.time, loop.call_later))
@@ -116,7 +116,7 @@ async def collect(client: GoClient, count: int) -> list[int | str]:
     return results
 
 
-async def grant_as_member(node: Node, ttl_s: int) -> int:
+async def grant_as_member(node: Member, ttl_s: int) -> int:
     request = rpc_pb2.LeaseGrantRequest(ID=node.leases.new_id(), TTL=ttl_s)
     await node.write_async(CommandKind.LEASE_GRANT, request.SerializeToString(), MEMBER)
     return int(request.ID)
@@ -126,7 +126,7 @@ async def grant_as_member(node: Node, ttl_s: int) -> int:
 async def test_closed_streams_are_counted_and_need_no_garbage_collection(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         client = GoClient(await nodes.leader())
-        lease = await grant(client.node, 600)
+        lease = await grant(client.member, 600)
         calls = []
         for _ in range(5):
             client.send(lease, {})
@@ -190,7 +190,7 @@ async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> N
     async with running(tmp_path, "a", "b", "c") as nodes:
         clients, token = await enable_auth(nodes)
         leader = clients[0]
-        lease = await grant_as_member(leader.node, 600)
+        lease = await grant_as_member(leader.member, 600)
         attached = granted = False
         for _ in range(40):
             writer = rng.choice(clients)
@@ -198,23 +198,23 @@ async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> N
             if step == "attach":
                 attached = not attached
                 put = rpc_pb2.PutRequest(key=b"other", lease=lease if attached else 0)
-                await writer.node.write_async(CommandKind.PUT, put.SerializeToString(), MEMBER)
+                await writer.member.write_async(CommandKind.PUT, put.SerializeToString(), MEMBER)
             elif step == "login":
                 token = await writer.logins.log_in("al", "al", "")
             elif granted := not granted:
                 perm = {"key": b"other", "permType": "WRITE"}
                 kind = AuthChange.ROLE_GRANT_PERMISSION
-                await change(writer.node, kind, MEMBER, name="role", perm=perm)
+                await change(writer.member, kind, MEMBER, name="role", perm=perm)
             else:
                 kind = AuthChange.ROLE_REVOKE_PERMISSION
-                await change(writer.node, kind, MEMBER, role="role", key=b"other")
+                await change(writer.member, kind, MEMBER, role="role", key=b"other")
             expected = PERMISSION_DENIED.message if attached and not granted else 600
             for client in rng.sample(clients, 3):
                 assert await client.keep_alive_once(lease, token) == expected
         for client in clients:
             assert await client.keep_alive_once(lease + 1, token) == 0
             assert await client.keep_alive_once(lease) == USER_EMPTY.message
-        await change(clients[1].node, AuthChange.USER_DELETE, MEMBER, name="al")
+        await change(clients[1].member, AuthChange.USER_DELETE, MEMBER, name="al")
         for client in clients:
             assert await client.keep_alive_once(lease, token) == INVALID_AUTH_TOKEN.message
 
@@ -223,7 +223,7 @@ async def test_every_member_applies_the_current_permissions(tmp_path: Path) -> N
 async def test_renewals_that_share_a_read_get_their_own_results(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b") as nodes:
         clients, token = await enable_auth(nodes)
-        node = clients[0].node
+        node = clients[0].member
         short, long, forbidden = [await grant_as_member(node, ttl_s) for ttl_s in (500, 600, 700)]
         put = rpc_pb2.PutRequest(key=b"other", lease=forbidden)
         await node.write_async(CommandKind.PUT, put.SerializeToString(), MEMBER)
@@ -244,10 +244,10 @@ async def test_renewal_shares_a_read_only_until_its_round_starts(
 ) -> None:
     async with running(tmp_path, "a") as nodes:
         (client,), token = await enable_auth(nodes)
-        users, batches = client.node.users, []
+        users, batches = client.member.users, []
         check = users.check_renewals
         monkeypatch.setattr(users, "check_renewals", lambda *a: (batches.append(a[0]), check(*a)))
-        runtime = runtime_of(client.node)
+        runtime = runtime_of(client.member)
         runtime.core.jobs.paused = True  # The first read is confirmed, but does not complete.
         client.send(1, {"token": token})
         client.send(2, {"token": token})
@@ -262,12 +262,12 @@ async def test_renewal_shares_a_read_only_until_its_round_starts(
 async def test_stuck_batch_neither_blocks_nor_authorizes_later_renewals(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b") as nodes:
         (leader, follower), token = await enable_auth(nodes)
-        expiring, lease = [await grant_as_member(leader.node, 600) for _ in range(2)]
-        leader.node.leases.mark_expiring([expiring])  # Its renewal waits for the revocation.
+        expiring, lease = [await grant_as_member(leader.member, 600) for _ in range(2)]
+        leader.member.leases.mark_expiring([expiring])  # Its renewal waits for the revocation.
         leader.send(expiring, {"token": token})
-        await until_async(lambda: runtime_of(leader.node).core.lessor._waiting)
+        await until_async(lambda: runtime_of(leader.member).core.lessor._waiting)
         assert await leader.keep_alive_once(lease, token) == 600
-        await change(follower.node, AuthChange.USER_DELETE, MEMBER, name="al")
+        await change(follower.member, AuthChange.USER_DELETE, MEMBER, name="al")
         assert await leader.keep_alive_once(lease, token) == INVALID_AUTH_TOKEN.message
 
 
@@ -275,15 +275,15 @@ async def test_stuck_batch_neither_blocks_nor_authorizes_later_renewals(tmp_path
 async def test_leader_waits_for_a_committed_permission_change(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b") as nodes:
         (leader, follower), token = await enable_auth(nodes)
-        lease = await grant_as_member(leader.node, 600)
+        lease = await grant_as_member(leader.member, 600)
         assert await leader.keep_alive_once(lease, token) == 600
-        applier = runtime_of(leader.node).core.applier
+        applier = runtime_of(leader.member).core.applier
         applier._paused = True
-        await change(follower.node, AuthChange.USER_DELETE, MEMBER, name="al")
+        await change(follower.member, AuthChange.USER_DELETE, MEMBER, name="al")
         leader.send(lease, {"token": token})
         assert not leader.receive()
         applier._paused = False
-        runtime_of(leader.node).loop.wake()
+        runtime_of(leader.member).loop.wake()
         assert await until_async(leader.receive) == [INVALID_AUTH_TOKEN.message]
 
 
@@ -293,19 +293,19 @@ async def test_stalled_follower_keeps_the_lease_alive_while_the_client_waits(
 ) -> None:
     async with running(tmp_path, "a", "b") as nodes:
         (leader, follower), token = await enable_auth(nodes)
-        lease = await grant_as_member(leader.node, 2)
+        lease = await grant_as_member(leader.member, 2)
         assert await follower.keep_alive_once(lease, token) == 2
-        jobs = runtime_of(follower.node).core.jobs
+        jobs = runtime_of(follower.member).core.jobs
         jobs.paused = True
         follower.send(lease, {"token": token})
         await asyncio.sleep(4)
-        assert lease in leader.node.machine.leases
+        assert lease in leader.member.machine.leases
         assert not follower.receive()
         follower.cancel()
-        await until_async(lambda: lease not in leader.node.machine.leases)
+        await until_async(lambda: lease not in leader.member.machine.leases)
         jobs.paused = False
-        runtime_of(follower.node).loop.wake()
-        await until_async(lambda: not follower.node.renewals._pending)
+        runtime_of(follower.member).loop.wake()
+        await until_async(lambda: not follower.member.renewals._pending)
 
 
 @on_loop
@@ -339,22 +339,22 @@ async def test_steady_renewals_never_wait_unless_the_quorum_is_lost(tmp_path: Pa
 async def test_deposed_leader_does_not_authorize_even_if_its_clocks_stopped(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         (old, follower, _), token = await enable_auth(nodes)
-        lease = await grant_as_member(old.node, 600)
+        lease = await grant_as_member(old.member, 600)
         assert await old.keep_alive_once(lease, token) == 600
         # A paused virtual machine receives nothing, and may see no time pass.
-        core = runtime_of(old.node).core
+        core = runtime_of(old.member).core
         paused_at, paused_wall = core.rounds.confirmed_at, core.rounds._confirmed_wall
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(core, "clock", lambda: paused_at)
-            patch.setattr(old.node, "clock", lambda: paused_at)
+            patch.setattr(old.member, "clock", lambda: paused_at)
             patch.setattr(core.rounds, "_wall_s", lambda: paused_wall)
             patch.setattr(core, "tick", lambda: None)
             patch.setattr(core, "receive", lambda _messages: None)
             await until_async(
-                lambda: follower.node.leader_id not in (0, old.node.member_id), timeout_s=30
+                lambda: follower.member.leader_id not in (0, old.member.member_id), timeout_s=30
             )
-            await change(follower.node, AuthChange.USER_DELETE, MEMBER, name="al")
-            assert old.node.is_leader
+            await change(follower.member, AuthChange.USER_DELETE, MEMBER, name="al")
+            assert old.member.is_leader
             old.send(lease, {"token": token})
             assert not old.receive()
         (result,) = await until_async(old.receive)

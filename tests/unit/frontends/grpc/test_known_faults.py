@@ -13,7 +13,7 @@ from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb import rpc_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.security.signed_tokens import SignedTokens
-from kvstore.store.node.users import ROOT, AuthChange
+from kvstore.store.member.users import ROOT, AuthChange
 from tests.support.event_loops import on_loop
 from tests.support.in_process.apis import build_api
 from tests.support.time_limits import until_async
@@ -22,7 +22,7 @@ from tests.unit.frontends.grpc.serving import served
 from tests.unit.frontends.grpc.test_users_on_members import CONFIG, Frontend, add, put
 from tests.unit.frontends.grpc.users import World, outcome
 from tests.unit.security.test_signed_tokens import write_keys
-from tests.unit.store.node.nodes import forget_logs, get, running
+from tests.unit.store.member.nodes import forget_logs, get, running
 
 _DENIED = "7 permission denied"
 
@@ -67,7 +67,7 @@ async def test_users_are_restored_from_a_leader_snapshot(tmp_path: Path) -> None
             await api.put(token)
         await forget_logs(leader, *{*nodes.by_name.values()} - {leader, behind})
         back = Frontend(await nodes.start(behind.config.name, nodes.urls("a", "b", "c")))
-        await until_async(lambda: back.node.revision == leader.revision)
+        await until_async(lambda: back.member.revision == leader.revision)
         assert nodes.network.snapshots == 1
         assert back.authenticator.auth.enabled
         await back.put(await back.log_in("al"))
@@ -75,7 +75,7 @@ async def test_users_are_restored_from_a_leader_snapshot(tmp_path: Path) -> None
             await back.put(await back.log_in("al"), b"other")
         assert refused.value == PERMISSION_DENIED
         with pytest.raises(EtcdError) as refused:
-            await put(back.node, b"k")
+            await put(back.member, b"k")
         assert refused.value == USER_EMPTY
 
 

@@ -15,7 +15,7 @@ from kvstore.frontends.grpc.services.lock import LockService
 from kvstore.pb.v3lock_pb2 import LockRequest
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import crash, get, grant, running
+from tests.unit.store.member.nodes import crash, get, grant, running
 
 REQUIRES_LEADER = {"hasleader": "true"}
 

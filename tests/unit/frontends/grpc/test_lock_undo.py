@@ -12,7 +12,7 @@ from kvstore.pb import rpc_pb2, v3election_pb2
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
-from tests.unit.store.node.nodes import get, grant, put, running
+from tests.unit.store.member.nodes import get, grant, put, running
 
 LOCK, CAMPAIGN = "/v3lockpb.Lock/Lock", "/v3electionpb.Election/Campaign"
 

@@ -78,7 +78,7 @@ async def served(
 ) -> AsyncIterator[tuple[Registry, Caller]]:
     async with registry_cluster(directory, "a", check_networks=check_networks) as made:
         registry = made.registries["a"]
-        api = build_api(registry.node, registry.service)
+        api = build_api(registry.member, registry.service)
         front = transport(api.table)
         (address,) = await front.listen("127.0.0.1:0")
         await front.start()
@@ -263,7 +263,7 @@ INVALID_REQUESTS: list[tuple[str, dict[str, Any], str, str]] = [
 @in_real_time("uses grpcio")
 async def test_invalid_requests_are_rejected_and_store_nothing(tmp_path: Path) -> None:
     async with served(tmp_path) as (registry, call):
-        before = registry.node.revision
+        before = registry.member.revision
         for name, fields, code, fragment in INVALID_REQUESTS:
             found, details = await call.error_of(name, **fields)
             assert (found.name, fragment in details) == (code, True), (name, details)
@@ -273,8 +273,8 @@ async def test_invalid_requests_are_rejected_and_store_nothing(tmp_path: Path) -
         watch = call.watch(service=PAYMENT, subscriber_id="x" * 129)
         with pytest.raises(grpc.aio.AioRpcError, match="129 characters"):
             await watch.next()
-        assert registry.node.revision == before
-        assert registry.node.leases.ids() == []
+        assert registry.member.revision == before
+        assert registry.member.leases.ids() == []
 
 
 @in_real_time("uses grpcio")
@@ -400,7 +400,7 @@ async def test_registry_appears_in_reflection_and_metrics(tmp_path: Path) -> Non
         listed = [each.name for each in response.list_services_response.service]
         assert "kvstore.registry.v1.Registry" in listed
         stream.cancel()
-        table = build_api(registry.node, registry.service).table
+        table = build_api(registry.member, registry.service).table
         served_methods = {m.name for m in table if m.path.startswith(SERVICE)}
         declared = pool.Default().FindServiceByName("kvstore.registry.v1.Registry").methods
         assert served_methods == {method.name for method in declared}

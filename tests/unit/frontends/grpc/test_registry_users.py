@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.pb import registry_pb2 as pb
 from kvstore.pb import rpc_pb2, tokens_pb2
-from kvstore.store.node.users import MEMBER, AuthChange
+from kvstore.store.member.users import MEMBER, AuthChange
 from tests.support import token_kinds
 from tests.support.event_loops import in_real_time
 from tests.support.in_process.apis import build_api
@@ -85,7 +85,7 @@ async def two_services(channel: Any) -> dict[str, Caller]:
 async def test_each_user_can_access_only_their_service(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as made:
         registry = made.registries["a"]
-        table = build_api(registry.node, registry.service, token_kinds.logins()).table
+        table = build_api(registry.member, registry.service, token_kinds.logins()).table
         front = transport(table)
         (address,) = await front.listen("127.0.0.1:0")
         await front.start()
@@ -143,7 +143,7 @@ async def test_read_that_races_with_enabling_auth_is_denied(tmp_path: Path) -> N
     async with registry_cluster(tmp_path, "a") as made:
         registry = made.registries["a"]
         service = registry.service
-        users = registry.node.users
+        users = registry.member.users
         read = service.instances
 
         async def read_later(*args: Any, **options: Any) -> Any:
@@ -151,7 +151,7 @@ async def test_read_that_races_with_enabling_auth_is_denied(tmp_path: Path) -> N
             return await read(*args, **options)
 
         service.instances = read_later  # type: ignore[method-assign]
-        front = transport(build_api(registry.node, service, token_kinds.logins()).table)
+        front = transport(build_api(registry.member, service, token_kinds.logins()).table)
         (address,) = await front.listen("127.0.0.1:0")
         await front.start()
         async with grpc.aio.insecure_channel(address, options=UNLIMITED) as channel:

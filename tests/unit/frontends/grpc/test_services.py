@@ -30,7 +30,7 @@ from tests.unit.frontends.grpc.test_semantics import raises
 
 def test_a_learner_serves_status_local_reads_and_snapshots_only(local: Local, wire: Client) -> None:
     wire.put(b"a", b"1")
-    local.node.cluster.is_learner = True
+    local.member.cluster.is_learner = True
     assert wire.maintenance("Status").version
     assert wire.range(b"a", serializable=True).count == 1
     assert len(list(wire.snapshot())) > 1
@@ -48,7 +48,7 @@ def test_a_learner_serves_status_local_reads_and_snapshots_only(local: Local, wi
 
 
 def test_hasleader_is_rejected_without_a_leader(local: Local) -> None:
-    local.node.leader_id = 0
+    local.member.leader_id = 0
     demanding = Client(local.channel, metadata=[("hasleader", "true")])
     with raises(errors.NO_LEADER):
         demanding.put(b"a")
@@ -84,12 +84,12 @@ def test_hasleader_streams_close_after_three_checks_without_leader(impatient: Lo
     keep_alive.send(rpc_pb2.LeaseKeepAliveRequest(ID=1))
     keep_alive.receive()
     # Run on the server's loop, so that at most two checks occur however slow it is.
-    impatient.thread.call(be_without_leader, impatient.node, 0.04)
-    until(lambda: impatient.node.leader_id, "the leader is back")
+    impatient.thread.call(be_without_leader, impatient.member, 0.04)
+    until(lambda: impatient.member.leader_id, "the leader is back")
     time.sleep(0.1)
     content.put(b"a", b"1")
     assert watch.receive().events, "a brief loss of the leader closes nothing"
-    impatient.node.leader_id = 0
+    impatient.member.leader_id = 0
     for stream in (watch, keep_alive):
         with raises(errors.NO_LEADER):
             stream.receive()
@@ -108,7 +108,7 @@ def test_unavailable_member_closes_all_sessions(impatient: Local) -> None:
     assert watch.receive().created
     keep_alive.send(rpc_pb2.LeaseKeepAliveRequest(ID=1))
     keep_alive.receive()
-    impatient.node.maintenance.disk.fenced_error = errors.MEMBER_FENCED
+    impatient.member.maintenance.disk.fenced_error = errors.MEMBER_FENCED
     for stream in (watch, keep_alive, client.watch_stream()):
         with raises(errors.MEMBER_FENCED):
             stream.receive()
@@ -189,7 +189,7 @@ def test_calls_are_counted_per_method_and_code(local: Local, wire: Client) -> No
 
 def test_quota_rejects_requests_that_add_data(local: Local, wire: Client) -> None:
     wire.put(b"a")
-    local.node.full = True
+    local.member.full = True
     for call in (
         lambda: wire.put(b"a"),
         lambda: wire.put(b""),  # the quota is checked first, as in etcd
@@ -198,10 +198,10 @@ def test_quota_rejects_requests_that_add_data(local: Local, wire: Client) -> Non
         lambda: wire.txn([], [], [op_txn([], [op_put(b"a")])]),
         lambda: wire.grant(5),
     ):
-        waits = local.node.waits_for_alarm
+        waits = local.member.waits_for_alarm
         with raises(errors.NO_SPACE):
             call()  # type: ignore[no-untyped-call]
-        assert local.node.waits_for_alarm == waits + 1, "rejected before the alarm was raised"
+        assert local.member.waits_for_alarm == waits + 1, "rejected before the alarm was raised"
     wire.range(b"a")
     wire.txn([], [op_delete(b"b")])
     assert wire.delete(b"a").deleted == 1
@@ -224,14 +224,14 @@ def test_undecodable_requests(local: Local, wire: Client) -> None:
 
 def test_canceled_put_is_still_applied(local: Local, wire: Client) -> None:
     held: list[Any] = []
-    local.node.held_writes = held
+    local.member.held_writes = held
     call = local.channel.unary_unary("/etcdserverpb.KV/Put").future(
         rpc_pb2.PutRequest(key=b"late", value=b"1").SerializeToString()
     )
     until(lambda: held)
     call.cancel()
     time.sleep(0.1)
-    local.node.held_writes = None
+    local.member.held_writes = None
     local.thread.call(held[0])
     assert wire.range(b"late").kvs[0].value == b"1"
 
@@ -241,14 +241,14 @@ def test_lock_canceled_before_its_write_is_applied_leaves_no_key(
 ) -> None:
     lease = wire.grant(60).ID
     held: list[Any] = []
-    local.node.held_writes = held
+    local.member.held_writes = held
     call = local.channel.unary_unary("/v3lockpb.Lock/Lock").future(
         v3lock_pb2.LockRequest(name=b"l", lease=lease).SerializeToString()
     )
     until(lambda: held)
     call.cancel()
     time.sleep(0.1)
-    local.node.held_writes = None
+    local.member.held_writes = None
     local.thread.call(held[0])
     until(lambda: wire.range(b"l/", b"l0").count == 0)
 
@@ -261,10 +261,10 @@ def test_late_cleanup_spares_the_key_of_a_retry(local: Local, wire: Client, path
     first = local.channel.unary_unary(path).future(request)  # Campaign has the same fields
     until(lambda: wire.range(b"l/", b"l0").count == 2)
     held: list[Any] = []
-    local.node.held_writes = held
+    local.member.held_writes = held
     first.cancel()
     until(lambda: held)
-    local.node.held_writes = None
+    local.member.held_writes = None
     wire.unlock(holder.key)
     local.channel.unary_unary(path)(request)
     local.thread.call(held[0])
@@ -290,7 +290,7 @@ def test_snapshot_is_sector_aligned_and_ends_with_a_hash(wire: Client) -> None:
 
 
 def test_keep_alive_stream_fails_with_the_lessors_error(local: Local, wire: Client) -> None:
-    local.node.leases.keep_alive = (  # type: ignore[method-assign]
+    local.member.leases.keep_alive = (  # type: ignore[method-assign]
         lambda lease_id, done: done(None, errors.TIMEOUT)
     )
     stream = wire.keep_alive_stream()
@@ -301,7 +301,7 @@ def test_keep_alive_stream_fails_with_the_lessors_error(local: Local, wire: Clie
 
 def test_keep_alives_completed_out_of_order_are_sent_in_order(local: Local, wire: Client) -> None:
     pending: list[Any] = []
-    local.node.leases.keep_alive = (  # type: ignore[method-assign]
+    local.member.leases.keep_alive = (  # type: ignore[method-assign]
         lambda lease_id, done: pending.append((lease_id, done))
     )
     stream = wire.keep_alive_stream()
@@ -319,7 +319,7 @@ def test_keep_alives_completed_out_of_order_are_sent_in_order(local: Local, wire
 def test_fast_keep_alive_does_not_overtake_pending_ones(local: Local, wire: Client) -> None:
     quick = wire.grant(60).ID
     pending: list[Any] = []
-    local.node.leases.keep_alive = lambda lease_id, done: pending.append(done)
+    local.member.leases.keep_alive = lambda lease_id, done: pending.append(done)
     stream = wire.keep_alive_stream()
     for lease_id in (quick, 404, quick, 405):
         stream.send(rpc_pb2.LeaseKeepAliveRequest(ID=lease_id))
@@ -364,8 +364,8 @@ def test_repeated_keep_alive_returns_current_state(wire: Client) -> None:
 
 
 def test_move_leader_is_empty_and_downgrade_unimplemented(local: Local, wire: Client) -> None:
-    assert not wire.maintenance("MoveLeader", targetID=local.node.member_id).HasField("header")
-    assert local.node.moved_to == local.node.member_id
+    assert not wire.maintenance("MoveLeader", targetID=local.member.member_id).HasField("header")
+    assert local.member.moved_to == local.member.member_id
     with pytest.raises(grpc.RpcError) as raised:
         wire.maintenance("Downgrade", version="3.5")
     assert raised.value.code() == grpc.StatusCode.UNIMPLEMENTED

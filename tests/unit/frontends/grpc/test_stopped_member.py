@@ -11,7 +11,7 @@ from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.services.method_table import build_api
 from kvstore.pb import rpc_pb2
 from tests.support.event_loops import on_loop
-from tests.unit.store.node.nodes import running
+from tests.unit.store.member.nodes import running
 
 pytestmark = pytest.mark.integration
 

@@ -25,11 +25,11 @@ from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.grpc.services.auth import PasswordLogin
 from kvstore.pb import diagnostics_pb2, rpc_pb2, tokens_pb2
 from kvstore.security.settings import LoginConfig
-from kvstore.store.node.callbacks import awaited
-from kvstore.store.node.data.restore import restore
-from kvstore.store.node.leases.calls import Renewal
-from kvstore.store.node.node import Node
-from kvstore.store.node.users import AuthChange, Principal
+from kvstore.store.member.callbacks import awaited
+from kvstore.store.member.data.restore import restore
+from kvstore.store.member.leases.calls import Renewal
+from kvstore.store.member.member import Member
+from kvstore.store.member.users import AuthChange, Principal
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import in_real_time, on_loop
 from tests.support.in_process.apis import build_api
@@ -37,7 +37,7 @@ from tests.support.internals import runtime_of
 from tests.support.store_reads import snapshot_chunks
 from tests.support.time_limits import until_async, within_s
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
-from tests.unit.store.node.nodes import Nodes, grant, keep_alive, running
+from tests.unit.store.member.nodes import Nodes, grant, keep_alive, running
 
 CONFIG = LoginConfig(bcrypt_cost=4)
 PATIENT = {"heartbeat_ms": 100, "election_ms": 5_000}
@@ -56,8 +56,8 @@ class Call:
 class Frontend:
     """The authentication components of one member's front end."""
 
-    def __init__(self, node: Node) -> None:
-        self.node = node
+    def __init__(self, node: Member) -> None:
+        self.member = node
         self.authenticator = Authenticator(node, CONFIG)
         self.logins = PasswordLogin(node, self.authenticator, CONFIG)
 
@@ -66,23 +66,23 @@ class Frontend:
 
     async def put(self, token: str, key: bytes = b"k") -> None:
         principal = await self.authenticator.wait(Call(token))
-        await put(self.node, key, principal)
+        await put(self.member, key, principal)
 
 
-async def put(node: Node, key: bytes, principal: Principal | None = None) -> int:
+async def put(node: Member, key: bytes, principal: Principal | None = None) -> int:
     request = rpc_pb2.PutRequest(key=key).SerializeToString()
     return int((await node.write_async(CommandKind.PUT, request, principal)).revision)
 
 
 async def change(
-    node: Node, kind: AuthChange, principal: Principal | None = None, **fields: Any
+    node: Member, kind: AuthChange, principal: Principal | None = None, **fields: Any
 ) -> None:
     words = "".join(word.title() for word in kind.name.split("_"))
     name = f"Auth{words}Request"
     await node.users.change(kind, getattr(rpc_pb2, name)(**fields).SerializeToString(), principal)
 
 
-async def add(node: Node, frontend: Frontend, name: str, role: str) -> None:
+async def add(node: Member, frontend: Frontend, name: str, role: str) -> None:
     hashed = await frontend.logins.passwords.hash(name, "")
     await change(node, AuthChange.USER_ADD, name=name, hashedPassword=hashed)
     if role != "root":
@@ -97,9 +97,9 @@ async def test_token_is_valid_on_all_members_until_they_restart(tmp_path: Path) 
     async with running(tmp_path, "a", "b", "c") as nodes:
         frontends = {name: Frontend(node) for name, node in nodes.by_name.items()}
         first = frontends["a"]
-        await add(first.node, first, "root", "root")
-        await add(first.node, first, "al", "role")
-        await first.node.users.change(AuthChange.ENABLE, b"", None)
+        await add(first.member, first, "root", "root")
+        await add(first.member, first, "al", "role")
+        await first.member.users.change(AuthChange.ENABLE, b"", None)
         token = ""
         for _ in range(3):
             token = await first.log_in("al")
@@ -110,7 +110,7 @@ async def test_token_is_valid_on_all_members_until_they_restart(tmp_path: Path) 
         await nodes.by_name["c"].stop()
         meanwhile = await first.log_in("al")
         again = Frontend(await nodes.start("c", nodes.urls("a", "b", "c")))
-        await until_async(lambda: again.node.leader_id)
+        await until_async(lambda: again.member.leader_id)
         await again.authenticator.start()
         for old in (token, meanwhile):
             with pytest.raises(EtcdError) as refused:
@@ -160,11 +160,11 @@ async def test_enabling_auth_under_load_stops_no_member(tmp_path: Path) -> None:
         for node in members:
             node.kv.enable_early_responses(lambda: None)
         frontend = Frontend(members[0])
-        await add(frontend.node, frontend, "root", "root")
+        await add(frontend.member, frontend, "root", "root")
         written: list[bytes] = []
         refused, loaded = 0, asyncio.Event()
 
-        async def write(node: Node, worker: int) -> None:
+        async def write(node: Member, worker: int) -> None:
             nonlocal refused
             for number in range(10_000):
                 key = b"%d/%d" % (worker, number)
@@ -180,7 +180,7 @@ async def test_enabling_auth_under_load_stops_no_member(tmp_path: Path) -> None:
 
         writers = [asyncio.create_task(write(members[n % 3], n)) for n in range(12)]
         await loaded.wait()
-        await frontend.node.users.change(AuthChange.ENABLE, b"", None)
+        await frontend.member.users.change(AuthChange.ENABLE, b"", None)
         await asyncio.gather(*writers)
         assert refused == len(writers)
         assert not any(node.stopped for node in members)
@@ -420,7 +420,7 @@ async def test_stalled_member_reports_diagnostics_until_it_learns_of_authenticat
 
 
 @asynccontextmanager
-async def serving(node: Node) -> AsyncIterator[str]:
+async def serving(node: Member) -> AsyncIterator[str]:
     front = transport(build_api(node, None, CONFIG).table)
     (address,) = await front.listen("127.0.0.1:0")
     await front.start()
@@ -468,11 +468,11 @@ async def test_backup_can_be_restored_with_or_without_users(tmp_path: Path) -> N
     backup = tmp_path / "backup"
     async with running(tmp_path / "old", "a") as nodes:
         frontend = Frontend(nodes.by_name["a"])
-        await add(frontend.node, frontend, "root", "root")
-        await frontend.node.users.change(AuthChange.ENABLE, b"", None)
+        await add(frontend.member, frontend, "root", "root")
+        await frontend.member.users.change(AuthChange.ENABLE, b"", None)
         token = await frontend.log_in("root")
-        revision = frontend.node.users.state.revision
-        chunks = [chunk async for chunk, _ in snapshot_chunks(frontend.node)]
+        revision = frontend.member.users.state.revision
+        chunks = [chunk async for chunk, _ in snapshot_chunks(frontend.member)]
     backup.write_bytes(b"".join(chunks))
     for users in (True, False):
         nodes = Nodes(tmp_path / f"new-{users}")
@@ -491,7 +491,7 @@ async def test_backup_can_be_restored_with_or_without_users(tmp_path: Path) -> N
         )
         try:
             again = Frontend(await nodes.start("n", cluster))
-            state = again.node.users.state
+            state = again.member.users.state
             if users:
                 assert (state.enabled, state.revision) == (True, revision)
                 with pytest.raises(EtcdError) as refused:
@@ -500,7 +500,7 @@ async def test_backup_can_be_restored_with_or_without_users(tmp_path: Path) -> N
                 await again.put(await again.log_in("root"))
             else:
                 assert (state.enabled, state.revision, len(state.users)) == (False, 1, 0)
-                await put(again.node, b"k")
+                await put(again.member, b"k")
         finally:
             await nodes.stop_all()
 

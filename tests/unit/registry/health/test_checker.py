@@ -202,7 +202,7 @@ def test_handover(tmp_path: Path, crash: bool) -> None:
             started = loop.time()
             if crash:
                 # Simulate a crash: the member disappears first, and its tasks stop afterward.
-                await follower.node.stop()
+                await follower.member.stop()
                 await health_checker(follower).stop()
             else:
                 await follower.stop()

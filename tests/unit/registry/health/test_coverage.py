@@ -28,7 +28,7 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 
 def eureka(number: int, **fields: Any) -> Instance:
@@ -80,8 +80,10 @@ async def test_only_eurekas_instances_are_covered_unless_the_service_chooses(
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         if stored is not None:
-            await put(registry.node, settings_key(PAYMENT), json.dumps({"guard": stored}).encode())
-        await register(registry.node, *map(eureka, range(3)), *map(payment, range(3, 6)))
+            await put(
+                registry.member, settings_key(PAYMENT), json.dumps({"guard": stored}).encode()
+            )
+        await register(registry.member, *map(eureka, range(3)), *map(payment, range(3, 6)))
         await asyncio.sleep(1.1)
         assert numbers(registry, status=Status.UP) == held
         await asyncio.sleep(1)
@@ -94,7 +96,7 @@ async def test_only_eurekas_instances_are_covered_unless_the_service_chooses(
 async def test_other_instances_do_not_count_toward_the_threshold(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        await register(registry.node, *map(eureka, range(2)), *map(payment, range(2, 9)))
+        await register(registry.member, *map(eureka, range(2)), *map(payment, range(2, 9)))
         await asyncio.sleep(2.1)
         assert not numbers(registry)
 
@@ -107,7 +109,7 @@ async def test_opting_out_releases_held_instances(
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         await registry.service.set_settings(PAYMENT, {"enabled": True})
-        await register(registry.node, *map(eureka, range(3)), *map(payment, range(3, 6)))
+        await register(registry.member, *map(eureka, range(3)), *map(payment, range(3, 6)))
         await asyncio.sleep(5)
         assert len(numbers(registry, stale=True)) == 6
         await registry.service.set_settings(PAYMENT, settings)
@@ -123,18 +125,18 @@ async def test_new_leader_ends_a_hold_that_the_service_did_not_choose(tmp_path: 
     """A leader of version 1.1.0 holds the instances of every API."""
     async with registry_cluster(tmp_path, "a", "b") as cluster:
         old, heir = await cluster.leader(), await cluster.follower()
-        await register(old.node, *map(payment, range(3)))
+        await register(old.member, *map(payment, range(3)))
         await old.stop()
-        now_ms = old.node.wall_ms()
+        now_ms = old.member.wall_ms()
         record = {"since": rfc3339(now_ms), "until": rfc3339(now_ms + 600_000), "state": "holding"}
         values = {self_preservation_key(PAYMENT): json.dumps(record).encode()} | {
             instance_key(entry.name): encode(entry.valid_instance._replace(stale=True))
             for entry in old.catalog.entries(PAYMENT)
         }
-        await old.node.kv.write_batch_async(
+        await old.member.kv.write_batch_async(
             [BatchItem(key, -1, BatchAction.PUT_KEEP, value) for key, value in values.items()]
         )
-        await old.node.cluster.move_leader(heir.node.member_id, 5.0)
+        await old.member.cluster.move_leader(heir.member.member_id, 5.0)
         await asyncio.sleep(0.3)
         assert numbers(heir, status=Status.DOWN) == {0, 1, 2}
         assert not heir.catalog.self_preservation
@@ -148,16 +150,16 @@ async def test_down_instances_stay_down_until_their_heartbeat(tmp_path: Path) ->
         old, heir = await cluster.leader(), await cluster.follower()
         leases = []
         for number in range(3):
-            leases += await register(old.node, eureka(number, ttl_s=5, grace_s=3))
+            leases += await register(old.member, eureka(number, ttl_s=5, grace_s=3))
             await asyncio.sleep(1)
         seen = Observer(heir)
         await asyncio.sleep(10)
-        await old.node.cluster.move_leader(heir.node.member_id, 5.0)
+        await old.member.cluster.move_leader(heir.member.member_id, 5.0)
         await asyncio.sleep(10)
         assert seen.events() == ["unhealthy", "unhealthy", "updated"]
         assert numbers(heir, status=Status.DOWN) == {0, 1}
         assert numbers(heir, stale=True) == {2}
-        await beat(heir.node, leases[:1])
+        await beat(heir.member, leases[:1])
         await until_async(lambda: numbers(heir, status=Status.UP) == {0})
 
 
@@ -167,9 +169,9 @@ async def test_held_instances_that_are_not_needed_do_not_return_when_more_fail(
 ) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        leases = await register(registry.node, *map(eureka, range(10)))
+        leases = await register(registry.member, *map(eureka, range(10)))
         traffic = Traffic(registry)
-        async with beating(registry.node, leases[4:]):
+        async with beating(registry.member, leases[4:]):
             await asyncio.sleep(3)
             assert numbers(registry, status=Status.DOWN) == {0, 1, 2, 3}
             assert len(traffic.now) == 6
@@ -185,10 +187,10 @@ async def test_held_instances_never_take_over_from_live_ones(tmp_path: Path, way
     """The instance that leaves is not covered, so nothing delays its removal."""
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        leases = await register(registry.node, *map(eureka, range(5)), payment(5))
+        leases = await register(registry.member, *map(eureka, range(5)), payment(5))
         traffic = Traffic(registry)
-        async with beating(registry.node, leases[3:5]):
-            async with beating(registry.node, leases[5:]):
+        async with beating(registry.member, leases[3:5]):
+            async with beating(registry.member, leases[5:]):
                 await asyncio.sleep(3)
                 if way == "drain":
                     await registry.service.drain(PAYMENT, "payment-5")
@@ -206,11 +208,11 @@ async def test_stale_instances_do_not_return_after_others_have_replaced_them(
 ) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        await register(registry.node, *map(eureka, range(3)))
+        await register(registry.member, *map(eureka, range(3)))
         traffic = Traffic(registry)
         await asyncio.sleep(3)
         assert numbers(registry, stale=True) == {0, 1, 2}
-        await register(registry.node, payment(3, weight=3))
+        await register(registry.member, payment(3, weight=3))
         await asyncio.sleep(3)
         assert not traffic.returned
         assert numbers(registry, status=Status.DOWN) == numbers(registry) == {0, 1, 2}
@@ -225,7 +227,7 @@ async def test_outage_of_all_instances_keeps_the_held_ones_routable(
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         for number in range(count):
-            await register(registry.node, eureka(number, ttl_s=9, grace_s=4))
+            await register(registry.member, eureka(number, ttl_s=9, grace_s=4))
             await asyncio.sleep(3 / count)
         traffic = Traffic(registry)
         await asyncio.sleep(15)
@@ -245,11 +247,11 @@ async def test_deadlines_that_are_close_together_count_as_one(
         registry = await cluster.leader()
         for number in range(3):
             await asyncio.sleep(0.1)
-            leases = await register(registry.node, eureka(number, ttl_s=2, grace_s=9))
+            leases = await register(registry.member, eureka(number, ttl_s=2, grace_s=9))
         await asyncio.sleep(1.95)
         assert not numbers(registry, status=Status.DOWN)
         if recovers:
-            await beat(registry.node, leases)
+            await beat(registry.member, leases)
         await asyncio.sleep(0.5)
         assert numbers(registry, status=Status.DOWN) == ({0, 1} if recovers else set())
         assert numbers(registry, stale=True) == (set() if recovers else {0, 1, 2})
@@ -259,7 +261,7 @@ async def test_deadlines_that_are_close_together_count_as_one(
 async def test_single_covered_instance_is_marked_down_at_its_deadline(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        leases = await register(registry.node, *(eureka(number, ttl_s=2) for number in range(4)))
-        async with beating(registry.node, leases[1:]):
+        leases = await register(registry.member, *(eureka(number, ttl_s=2) for number in range(4)))
+        async with beating(registry.member, leases[1:]):
             await asyncio.sleep(2.025)
             assert numbers(registry, status=Status.DOWN) == {0}

@@ -37,7 +37,7 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
-from tests.unit.store.node.nodes import get, grant, keep_alive, put
+from tests.unit.store.member.nodes import get, grant, keep_alive, put
 
 SLACK_S = 1.0
 """Allowed delay in acting on a deadline, including the commit."""
@@ -66,7 +66,7 @@ async def test_expiry_recovery_and_removal_meet_their_deadlines(tmp_path: Path) 
         seen = Observer(follower)
         loop = asyncio.get_running_loop()
         started = loop.time()
-        [lease] = await register(follower.node, payment(1, ttl_s=1, grace_s=2))
+        [lease] = await register(follower.member, payment(1, ttl_s=1, grace_s=2))
         # The member that served the write already has it in its catalog.
         assert statuses(follower.catalog) == {"payment-1": Status.UP}
         answered = loop.time()
@@ -76,17 +76,17 @@ async def test_expiry_recovery_and_removal_meet_their_deadlines(tmp_path: Path) 
         assert (down.status, down.reason.code) == (Status.DOWN, "missed_heartbeat")
         assert down.reason.text == "no heartbeat for 1 s"
         # An ordinary lease keep-alive counts as a heartbeat.
-        assert await keep_alive(follower.node, lease) == 3
+        assert await keep_alive(follower.member, lease) == 3
         await until_async(lambda: seen.when("recovered", "payment-1"))
         last = loop.time()
-        assert await beat(leader.node, [lease]) == [3]
+        assert await beat(leader.member, [lease]) == [3]
         heartbeat_at = loop.time()
         await until_async(lambda: seen.when("expired", "payment-1"))
         assert last + 1 <= seen.when("unhealthy", "payment-1") <= heartbeat_at + 1 + SLACK_S
         assert last + 3 <= seen.when("expired", "payment-1") <= heartbeat_at + 3 + SLACK_S
         assert seen.events() == ["registered", "unhealthy", "recovered", "unhealthy", "expired"]
-        assert await beat(leader.node, [lease]) == [0]
-        assert lease not in leader.node.machine.leases
+        assert await beat(leader.member, [lease]) == [0]
+        assert lease not in leader.member.machine.leases
         assert follower.catalog.service(PAYMENT) is None
 
 
@@ -126,10 +126,10 @@ async def test_handwritten_instance_is_invalid_unless_it_can_be_marked_down(
     """It grows when it is encoded. That error discarded the whole batch of status changes."""
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
-        await register(registry.node, payment(1, grace_s=20))
-        lease, name = await grant(registry.node, 21), InstanceName("default", "web", "hand")
+        await register(registry.member, payment(1, grace_s=20))
+        lease, name = await grant(registry.member, 21), InstanceName("default", "web", "hand")
         value = f'{{"address":"h","port":1,"ttl_s":1,"grace_s":20,"lease":"{lease:x}","e":{field}}}'
-        await put(registry.node, instance_key(name), value.encode(), lease=lease)
+        await put(registry.member, instance_key(name), value.encode(), lease=lease)
         await asyncio.sleep(1 + SLACK_S)
         assert statuses(registry.catalog) == {"payment-1": Status.DOWN}
         entry = registry.catalog.entry(name)
@@ -146,7 +146,7 @@ async def test_expiry_ignores_client_request_size_limit(tmp_path: Path) -> None:
         registry = cluster.registries["a"]
         # One instance was registered through a member with a higher limit.
         large = payment(1, grace_s=20, service="web", extra={"x": "y" * 600})
-        await register(registry.node, large, *(payment(n, grace_s=20) for n in range(9)))
+        await register(registry.member, large, *(payment(n, grace_s=20) for n in range(9)))
         await asyncio.sleep(1 + SLACK_S)
         assert set(statuses(registry.catalog).values()) == {Status.DOWN}
         entry = registry.catalog.entry(large.name)
@@ -160,7 +160,7 @@ async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
     """A heartbeat received while DOWN is being committed succeeds, and UP follows immediately."""
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
-        node, seen = registry.node, Observer(registry)
+        node, seen = registry.member, Observer(registry)
         [lease] = await register(node, payment(1, ttl_s=1, grace_s=20))
         submit, proposed, go_on = node.kv.write_batch_async, asyncio.Event(), asyncio.Event()
 
@@ -188,7 +188,7 @@ async def test_heartbeat_during_down_write_wins(tmp_path: Path) -> None:
 async def test_heartbeat_at_the_deadline_counts(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
-        node, seen = registry.node, Observer(registry)
+        node, seen = registry.member, Observer(registry)
         [lease] = await register(node, payment(1, ttl_s=1, grace_s=20))
         for _ in range(3):
             await asyncio.sleep(1)
@@ -205,10 +205,10 @@ async def test_leader_wakes_at_each_deadline(
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         leader, seen = await cluster.leader(), Observer(await cluster.follower())
         await asyncio.sleep(1 + phase_s)
-        leases = await register(leader.node, payment(1, ttl_s=2, grace_s=1))
+        leases = await register(leader.member, payment(1, ttl_s=2, grace_s=1))
         if sends_heartbeat:
             await asyncio.sleep(0.73)
-            await beat(leader.node, leases)
+            await beat(leader.member, leases)
         last = asyncio.get_running_loop().time()
         await until_async(lambda: seen.when("expired", "payment-1"))
         assert 0 <= seen.when("unhealthy", "payment-1") - (last + 2) < 0.025
@@ -220,12 +220,12 @@ async def test_heartbeats_keep_an_instance_up_and_out_of_the_log(tmp_path: Path)
     async with registry_cluster(tmp_path, "a", "b") as cluster:
         follower = await cluster.follower()
         seen = Observer(follower)
-        leases = await register(follower.node, payment(1), payment(2))
-        revision = follower.node.revision
-        async with beating(follower.node, leases):
+        leases = await register(follower.member, payment(1), payment(2))
+        revision = follower.member.revision
+        async with beating(follower.member, leases):
             await asyncio.sleep(2.5)
         assert seen.events() == ["registered", "registered"]
-        assert follower.node.revision == revision
+        assert follower.member.revision == revision
 
 
 @on_loop
@@ -233,13 +233,13 @@ async def test_leader_change_restarts_deadlines(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b") as cluster:
         old = await cluster.leader()
         loop = asyncio.get_running_loop()
-        await register(old.node, payment(1, ttl_s=2, grace_s=1))
+        await register(old.member, payment(1, ttl_s=2, grace_s=1))
         await asyncio.sleep(1.0)
         heir = await cluster.follower()
         seen = Observer(heir)
         requested = loop.time()
-        await old.node.cluster.move_leader(heir.node.member_id, 5.0)
-        await put(heir.node, b"committed")
+        await old.member.cluster.move_leader(heir.member.member_id, 5.0)
+        await put(heir.member, b"committed")
         led = loop.time()
         await until_async(lambda: seen.when("expired", "payment-1"))
         assert requested + 2 <= seen.when("unhealthy", "payment-1") <= led + 2 + SLACK_S
@@ -254,18 +254,18 @@ async def test_new_leader_first_applies_previous_decisions(
         old = await cluster.leader()
         others = [each for each in cluster.registries.values() if each is not old]
         seen = Observer(others[0])
-        await register(old.node, payment(1, ttl_s=1, grace_s=3))
+        await register(old.member, payment(1, ttl_s=1, grace_s=3))
         await until_async(lambda: seen.when("registered", "payment-1"))
         network = cluster.nodes.network
-        submit = old.node.kv.write_batch_async
+        submit = old.member.kv.write_batch_async
 
         async def submit_and_isolate(items: Any, **more: Any) -> Any:
             if items:  # The followers store the entry but do not learn that it is committed.
-                network.without_commit_updates |= {each.node.member_id for each in others}
-                old.catalog.subscribe(lambda _: network.isolate(old.node.member_id))
+                network.without_commit_updates |= {each.member.member_id for each in others}
+                old.catalog.subscribe(lambda _: network.isolate(old.member.member_id))
             return await submit(items, **more)
 
-        monkeypatch.setattr(old.node.kv, "write_batch_async", submit_and_isolate)
+        monkeypatch.setattr(old.member.kv, "write_batch_async", submit_and_isolate)
         await until_async(lambda: network.cuts)
         network.without_commit_updates.clear()
         assert seen.events() == ["registered"]
@@ -279,10 +279,10 @@ async def test_new_leader_resumes_expiry(tmp_path: Path) -> None:
         old = await cluster.leader()
         other = await cluster.follower()
         seen = Observer(other)
-        await register(old.node, payment(1, ttl_s=1, grace_s=3))
+        await register(old.member, payment(1, ttl_s=1, grace_s=3))
         await until_async(lambda: seen.when("unhealthy", "payment-1"))
         await old.stop()
-        await old.node.stop()
+        await old.member.stop()
         led = asyncio.get_running_loop().time()
         await until_async(lambda: seen.when("expired", "payment-1"))
         # The instance gets its full TTL and grace period again, without a second DOWN event.
@@ -298,9 +298,9 @@ async def test_client_leases_expire_as_in_etcd(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         seen = Observer(registry)
-        lease = await grant(registry.node, 1)
+        lease = await grant(registry.member, 1)
         value = b'{"address":"10.0.0.9","port":80,"ttl_s":1,"grace_s":60}'
-        await put(registry.node, b"/kvstore/services/default/payment/by-hand", value, lease)
+        await put(registry.member, b"/kvstore/services/default/payment/by-hand", value, lease)
         assert instance(registry.catalog, "by-hand").status is Status.UP
         await until_async(lambda: seen.when("expired", "by-hand"))
         assert seen.events() == ["registered", "expired"]
@@ -318,16 +318,16 @@ async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> No
     async with registry_cluster(tmp_path, "a", "b") as cluster:
         await opt_in(await cluster.leader())
         leader, follower = await cluster.leader(), await cluster.follower()
-        leases = await register(leader.node, *(payment(n, grace_s=0) for n in range(10)))
-        async with beating(follower.node, leases[7:]):
+        leases = await register(leader.member, *(payment(n, grace_s=0) for n in range(10)))
+        async with beating(follower.member, leases[7:]):
             await until_async(lambda: _all_stale(follower.catalog, 7))
             note = follower.catalog.self_preservation[PAYMENT].fields
             assert (note["silent"], note["of"], note["state"]) == (7, 10, "holding")
-            assert (await get(follower.node, self_preservation_key(PAYMENT))).count == 1
+            assert (await get(follower.member, self_preservation_key(PAYMENT))).count == 1
             # Neither grace periods nor leases expire during the hold, and heartbeats still work.
             await asyncio.sleep(1.5)
             assert _all_stale(follower.catalog, 7)
-            async with beating(leader.node, leases[:1]):
+            async with beating(leader.member, leases[:1]):
                 await until_async(lambda: _all_stale(follower.catalog, 6))
                 data = json.dumps(
                     {**follower.catalog.self_preservation[PAYMENT].fields, "state": "confirmed"}
@@ -339,7 +339,7 @@ async def test_mass_expiry_is_held_until_operator_confirms(tmp_path: Path) -> No
                     BatchAction.PUT_KEEP,
                     data.encode(),
                 )
-                await follower.node.kv.write_batch_async([confirm])
+                await follower.member.kv.write_batch_async([confirm])
                 await until_async(lambda: PAYMENT not in follower.catalog.self_preservation)
                 await until_async(lambda: len(statuses(follower.catalog)) == 4)
                 assert seen.events("payment-1") == ["unhealthy", "expired"]
@@ -353,13 +353,13 @@ async def test_confirmed_instances_are_removed_despite_grace_period(
         await opt_in(await cluster.leader())
         registry = await cluster.leader()
         seen = Observer(registry)
-        await register(registry.node, *(payment(n, grace_s=3600) for n in range(3)))
+        await register(registry.member, *(payment(n, grace_s=3600) for n in range(3)))
         await until_async(lambda: _all_stale(registry.catalog, 3))
         await until_async(lambda: PAYMENT in registry.catalog.self_preservation)
         data = json.dumps(
             {**registry.catalog.self_preservation[PAYMENT].fields, "state": "confirmed"}
         )
-        await registry.node.kv.write_batch_async(
+        await registry.member.kv.write_batch_async(
             [
                 BatchItem(
                     self_preservation_key(PAYMENT),
@@ -385,7 +385,7 @@ async def test_removal_names_the_confirmation_after_a_later_change(tmp_path: Pat
         await opt_in(await cluster.leader())
         registry = await cluster.leader()
         seen, name = Observer(registry), InstanceName(*PAYMENT, "payment-0")
-        await register(registry.node, *(payment(n, grace_s=3600) for n in range(3)))
+        await register(registry.member, *(payment(n, grace_s=3600) for n in range(3)))
         await until_async(lambda: _all_stale(registry.catalog, 3))
         await until_async(lambda: PAYMENT in registry.catalog.self_preservation)
         await registry.service.end_self_preservation(PAYMENT, confirm=True)
@@ -402,9 +402,9 @@ async def test_self_preservation_ends_when_instances_recover(tmp_path: Path) -> 
         await opt_in(await cluster.leader())
         registry = await cluster.leader()
         seen = Observer(registry)
-        leases = await register(registry.node, *(payment(n, grace_s=5) for n in range(4)))
+        leases = await register(registry.member, *(payment(n, grace_s=5) for n in range(4)))
         await until_async(lambda: _all_stale(registry.catalog, 4))
-        async with beating(registry.node, leases):
+        async with beating(registry.member, leases):
             await until_async(lambda: _all_stale(registry.catalog, 0))
             await until_async(lambda: PAYMENT not in registry.catalog.self_preservation)
             assert set(statuses(registry.catalog).values()) == {Status.UP}
@@ -419,12 +419,12 @@ async def test_deleting_record_lifts_self_preservation_and_restarts_grace_period
         await opt_in(await cluster.leader())
         registry = await cluster.leader()
         seen = Observer(registry)
-        await register(registry.node, *(payment(n, grace_s=1) for n in range(3)))
+        await register(registry.member, *(payment(n, grace_s=1) for n in range(3)))
         await until_async(lambda: _all_stale(registry.catalog, 3))
         await until_async(lambda: PAYMENT in registry.catalog.self_preservation)
         await asyncio.sleep(1.2)
         lifted = asyncio.get_running_loop().time()
-        await registry.node.kv.write_batch_async(
+        await registry.member.kv.write_batch_async(
             [BatchItem(self_preservation_key(PAYMENT), ANY_REVISION, BatchAction.DELETE)]
         )
         await until_async(lambda: seen.when("unhealthy", "payment-2"))
@@ -437,16 +437,16 @@ async def test_self_preservation_survives_leader_change(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b") as cluster:
         await opt_in(await cluster.leader())
         old, heir = await cluster.leader(), await cluster.follower()
-        await register(old.node, *(payment(n, grace_s=0) for n in range(3)))
+        await register(old.member, *(payment(n, grace_s=0) for n in range(3)))
         await until_async(lambda: _all_stale(heir.catalog, 3))
         since = heir.catalog.self_preservation[PAYMENT].fields["since"]
-        ahead_ms = heir.node.wall_ms() + 3_600_000
-        with patch.object(heir.node, "wall_ms", lambda: ahead_ms):
-            await old.node.cluster.move_leader(heir.node.member_id, 5.0)
+        ahead_ms = heir.member.wall_ms() + 3_600_000
+        with patch.object(heir.member, "wall_ms", lambda: ahead_ms):
+            await old.member.cluster.move_leader(heir.member.member_id, 5.0)
             await asyncio.sleep(2.5)
         assert _all_stale(heir.catalog, 3)
         note = heir.catalog.self_preservation[PAYMENT].fields
-        assert (note["since"], note["held_by"]) == (since, heir.node.config.name)
+        assert (note["since"], note["held_by"]) == (since, heir.member.config.name)
 
 
 @on_loop
@@ -454,9 +454,11 @@ async def test_stale_self_preservation_record_is_deleted(tmp_path: Path) -> None
     """The record's write timed out, self-preservation ended, and then the write was committed."""
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        [lease] = await register(registry.node, payment(1, ttl_s=20))
-        assert await beat(registry.node, [lease])
-        await put(registry.node, self_preservation_key(PAYMENT), b'{"state":"holding","silent":3}')
+        [lease] = await register(registry.member, payment(1, ttl_s=20))
+        assert await beat(registry.member, [lease])
+        await put(
+            registry.member, self_preservation_key(PAYMENT), b'{"state":"holding","silent":3}'
+        )
         assert PAYMENT in registry.catalog.self_preservation
         await until_async(lambda: PAYMENT not in registry.catalog.self_preservation)
         assert statuses(registry.catalog) == {"payment-1": Status.UP}
@@ -470,7 +472,7 @@ async def test_instances_stay_held_if_self_preservation_reengages_before_release
     async with registry_cluster(tmp_path, "a") as cluster:
         await opt_in(await cluster.leader())
         registry = await cluster.leader()
-        node, seen = registry.node, Observer(registry)
+        node, seen = registry.member, Observer(registry)
         leases = await register(node, *(payment(n, grace_s=1) for n in range(6)))
         with ExitStack() as meanwhile:
             async with beating(node, leases[4:]):
@@ -499,7 +501,7 @@ async def test_self_preservation_holds_instances_whose_down_write_is_pending(
     """Both missed their heartbeats before the window. The one that is already DOWN stays so."""
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, catalog = registry.node, registry.catalog
+        node, catalog = registry.member, registry.catalog
         await opt_in(registry, window_s=0.3)
         leases = await register(node, *(payment(n, grace_s=60) for n in range(5)))
         down, pending = (payment(n).id for n in range(2))
@@ -526,7 +528,7 @@ async def test_repeated_holds_do_not_keep_a_dead_instance_forever(tmp_path: Path
     """Only deletions succeed, as on a full disk, so the instance is never marked DOWN."""
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        node, seen, loop = registry.node, Observer(registry), asyncio.get_running_loop()
+        node, seen, loop = registry.member, Observer(registry), asyncio.get_running_loop()
         await opt_in(registry, window_s=5, hold_s=5)
         leases = await register(node, *(payment(n, grace_s=4) for n in range(4)))
         write = node.kv.write_batch_async
@@ -552,17 +554,17 @@ async def test_reregistration_counts_as_heartbeat(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         seen = Observer(registry)
-        await register(registry.node, payment(1, ttl_s=1, grace_s=20))
+        await register(registry.member, payment(1, ttl_s=1, grace_s=20))
         await until_async(lambda: seen.when("unhealthy", "payment-1"))
         entry = registry.catalog.entry(InstanceName(*PAYMENT, "payment-1"))
         assert entry is not None
         again = entry.valid_instance.changed(
-            Reason("recovered"), registry.node.wall_ms(), silent=False
+            Reason("recovered"), registry.member.wall_ms(), silent=False
         )
         item = BatchItem(
             instance_key(entry.name), entry.revision, BatchAction.PUT_KEEP, encode(again)
         )
-        await registry.node.kv.write_batch_async([item])
+        await registry.member.kv.write_batch_async([item])
         back = seen.when("recovered", "payment-1")
         assert back
         await until_async(lambda: seen.when("unhealthy", "payment-1") > back)
@@ -575,13 +577,13 @@ async def test_paused_leader_does_not_expire_instances(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
         seen = Observer(registry)
-        leases = await register(registry.node, payment(1, ttl_s=2, grace_s=1))
+        leases = await register(registry.member, payment(1, ttl_s=2, grace_s=1))
         await asyncio.sleep(1)
         loop = asyncio.get_running_loop()
         assert isinstance(loop, SimulatedLoop)
         loop.skip(60)
         await asyncio.sleep(0.5)
-        assert await beat(registry.node, leases) == [3]
+        assert await beat(registry.member, leases) == [3]
         heartbeat_at = loop.time()
         await until_async(lambda: seen.when("expired", "payment-1"))
         assert seen.events() == ["registered", "unhealthy", "expired"]
@@ -592,20 +594,20 @@ async def test_paused_leader_does_not_expire_instances(tmp_path: Path) -> None:
 async def test_overwritten_instance_expires_with_its_lease(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
-        [lease] = await register(registry.node, payment(1, ttl_s=1, grace_s=2))
+        [lease] = await register(registry.member, payment(1, ttl_s=1, grace_s=2))
         await asyncio.sleep(0.3)
-        await put(registry.node, instance_key(payment(1).name), b"no instance", lease)
+        await put(registry.member, instance_key(payment(1).name), b"no instance", lease)
         await asyncio.sleep(10)
         assert registry.catalog.service(PAYMENT) is None
-        assert registry.node.leases.ids() == []
+        assert registry.member.leases.ids() == []
 
 
 @on_loop
 async def test_settings_disable_self_preservation(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
-        await put(registry.node, settings_key(PAYMENT), b'{"guard":{"enabled":false}}')
-        await register(registry.node, *(payment(n, extra={"eureka": {}}) for n in range(5)))
+        await put(registry.member, settings_key(PAYMENT), b'{"guard":{"enabled":false}}')
+        await register(registry.member, *(payment(n, extra={"eureka": {}}) for n in range(5)))
         await until_async(lambda: set(statuses(registry.catalog).values()) == {Status.DOWN})
         await until_async(lambda: registry.catalog.instances == 0)
 
@@ -615,8 +617,8 @@ async def test_few_missed_heartbeats_do_not_trigger_self_preservation(tmp_path: 
     async with registry_cluster(tmp_path, "a") as cluster:
         await opt_in(await cluster.leader())
         registry = await cluster.leader()
-        leases = await register(registry.node, *(payment(n, grace_s=1) for n in range(10)))
-        async with beating(registry.node, leases[2:]):
+        leases = await register(registry.member, *(payment(n, grace_s=1) for n in range(10)))
+        async with beating(registry.member, leases[2:]):
             await until_async(lambda: registry.catalog.instances == 8)
             assert not registry.catalog.self_preservation
 
@@ -627,11 +629,11 @@ async def test_log_time_advances_while_there_are_instances(tmp_path: Path) -> No
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         with patch.object(limits, "CLOCK_STEP_S", 0.2):
-            await register(registry.node, payment(1, ttl_s=600))
-            first, revision = registry.node.machine.clock_ms, registry.node.revision
-            await until_async(lambda: registry.node.machine.clock_ms > first + 500)
-            assert registry.node.revision == revision
-            assert abs(registry.node.machine.clock_ms - registry.node.wall_ms()) < 2_000
+            await register(registry.member, payment(1, ttl_s=600))
+            first, revision = registry.member.machine.clock_ms, registry.member.revision
+            await until_async(lambda: registry.member.machine.clock_ms > first + 500)
+            assert registry.member.revision == revision
+            assert abs(registry.member.machine.clock_ms - registry.member.wall_ms()) < 2_000
 
 
 @pytest.mark.integration
@@ -642,13 +644,13 @@ async def test_many_instances_expire_in_full_batches(count: int, tmp_path: Path)
         registry = await cluster.leader()
         many = [payment(n, ttl_s=2, grace_s=3, service="many") for n in range(count)]
         for at in range(0, count, 1_000):
-            await register(registry.node, *many[at : at + 1_000])
-        first = registry.node.revision
+            await register(registry.member, *many[at : at + 1_000])
+        first = registry.member.revision
         await until_async(lambda: registry.catalog.instances == 0, timeout_s=60.0)
-        assert len(registry.node.machine.leases) == 0
+        assert len(registry.member.machine.leases) == 0
         # Two changes per instance, almost all in full entries.
         full = 2 * count // limits.WRITE_BATCH_ITEMS
-        assert full <= registry.node.revision - first <= full + 2 + count // 160
+        assert full <= registry.member.revision - first <= full + 2 + count // 160
 
 
 @pytest.mark.patches
@@ -661,7 +663,7 @@ async def test_self_preservation_counts_all_due_instances_before_writing(tmp_pat
         # Evaluating 1% of them at a time would never reach the threshold.
         with patch.object(limits, "DEADLINES_PER_ITERATION", 2):
             lately = [payment(n, ttl_s=1, grace_s=60) for n in range(200)]
-            leases = await register(registry.node, *lately)
-            await beat(registry.node, leases)  # gives all of them the same deadline
+            leases = await register(registry.member, *lately)
+            await beat(registry.member, leases)  # gives all of them the same deadline
             await until_async(lambda: _all_stale(registry.catalog, 200), timeout_s=20.0)
         assert "unhealthy" not in seen.events()

@@ -25,7 +25,7 @@ async def change_leaders(cluster: RegistryCluster, every_s: float, for_s: float)
     for _ in range(round(for_s / every_s)):
         await asyncio.sleep(every_s)
         leader, heir = await cluster.leader(), await cluster.follower()
-        await leader.node.cluster.move_leader(heir.node.member_id, 5.0)
+        await leader.member.cluster.move_leader(heir.member.member_id, 5.0)
 
 
 @pytest.mark.parametrize(("every_s", "grace_s"), [(3, 5), (7, 5), (7, 30 * 86_400)])
@@ -35,9 +35,9 @@ async def test_dead_instance_expires(tmp_path: Path, every_s: float, grace_s: in
         registry = await cluster.leader()
         seen, started = Observer(registry), asyncio.get_running_loop().time()
         live, _ = await register(
-            registry.node, *(payment(n, ttl_s=TTL_S, grace_s=grace_s) for n in range(2))
+            registry.member, *(payment(n, ttl_s=TTL_S, grace_s=grace_s) for n in range(2))
         )
-        async with beating(registry.node, [live], every_s=TTL_S / 3):
+        async with beating(registry.member, [live], every_s=TTL_S / 3):
             await change_leaders(cluster, every_s, for_s=35)
         assert seen.events("payment-0") == ["registered"]
         assert TTL_S <= seen.when("unhealthy", "payment-1") - started <= 2 * every_s + 1.5 * TTL_S
@@ -50,7 +50,7 @@ async def test_held_instances_outlive_their_checkpoints(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a", "b", lease_checkpoints=True) as cluster:
         registry = await cluster.leader()
         await registry.service.set_settings(PAYMENT, {"enabled": True})
-        await register(registry.node, *(payment(n, ttl_s=TTL_S) for n in range(3)))
+        await register(registry.member, *(payment(n, ttl_s=TTL_S) for n in range(3)))
         await change_leaders(cluster, every_s=7, for_s=35)
         entries = registry.catalog.entries(PAYMENT)
         assert [entry.valid_instance.stale for entry in entries] == [True] * 3

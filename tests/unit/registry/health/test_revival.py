@@ -39,7 +39,7 @@ async def test_through_a_follower_that_stalls_past_the_grace_period(tmp_path, re
     async with serving(tmp_path, "a", "b") as consul:
         world = consul.opened.world
         leader, follower = await world.leader(), await world.follower()
-        api, service = consul(follower.node.config.name), follower.service
+        api, service = consul(follower.member.config.name), follower.service
         instance = payment(1, ttl_s=2, grace_s=2)
         send = {
             "report": lambda: service.report(instance.name, Status.DEGRADED),
@@ -63,7 +63,7 @@ async def test_through_a_follower_that_stalls_past_the_grace_period(tmp_path, re
         await asyncio.sleep(1.5)
         assert statuses(changes) == [Status.DEGRADED, Status.DOWN]
         assert request_ != "report" or changes.events() == ["recovered", "unhealthy"]
-        assert not leader.node.renewals.extending
+        assert not leader.member.renewals.extending
 
 
 @on_loop
@@ -102,7 +102,7 @@ async def test_repeating_a_problem_is_a_heartbeat(tmp_path, request_):
             await asyncio.sleep(pause_s)
             assert (await send()).lease == lease
         async with lagging(follower):
-            await leader.node.kv.write_batch_async([])
+            await leader.member.kv.write_batch_async([])
             pending = asyncio.create_task(send())
             await asyncio.sleep(4)
         await pending
@@ -115,7 +115,7 @@ async def test_simultaneous_reports_share_a_peer_request(tmp_path):
         leader, service = await cluster.leader(), (await cluster.follower()).service
         instances = [payment(number, ttl_s=60) for number in range(50)]
         await asyncio.gather(*map(service.register, instances))
-        handlers, method = runtime_of(leader.node)._rpc_handlers, "lease_renew_extend_no_wait"
+        handlers, method = runtime_of(leader.member)._rpc_handlers, "lease_renew_extend_no_wait"
         handler = handlers[method] = Mock(wraps=handlers[method])
         await asyncio.gather(*(service.report(each.name, Status.DOWN) for each in instances))
         handler.assert_called_once()
@@ -134,13 +134,13 @@ async def test_a_report_that_arrives_while_the_expiry_is_written(tmp_path, monke
 
     async with serving(tmp_path, "a", "b") as consul:
         leader, follower = await consul.opened.world.leader(), await consul.opened.world.follower()
-        api = consul(follower.node.config.name)
+        api = consul(follower.member.config.name)
         await api.register("payment", Check={"TTL": "2s", "Status": "passing"})
         await leader.catalog.catch_up()
         changes = Observer(leader)
         monkeypatch.setattr(expiry, "submit_health", slowly)
         async with lagging(follower):
-            await leader.node.kv.write_batch_async([])
+            await leader.member.kv.write_batch_async([])
             await writing.wait()
             pending = asyncio.create_task(api.put("agent/check/warn/service:payment"))
             await asyncio.sleep(3)
@@ -179,7 +179,7 @@ async def test_a_report_that_overtakes_the_expiry(tmp_path, monkeypatch, failure
 
 
 def lose_first_forwarded_renewal(leader):
-    handlers, lost = runtime_of(leader.node)._rpc_handlers, asyncio.Event()
+    handlers, lost = runtime_of(leader.member)._rpc_handlers, asyncio.Event()
 
     async def serve(payload, handler=handlers["lease_renew_as"]):
         if not lost.is_set():
@@ -198,7 +198,7 @@ async def test_a_lost_renewal_is_not_repeated_after_its_request_has_ended(tmp_pa
         lease = (await follower.service.register(payment(1, ttl_s=2, grace_s=60))).entry.lease
         await leader.catalog.catch_up()
         changes, lost = Observer(leader), lose_first_forwarded_renewal(leader)
-        with follower.node.renewals.keeping_alive((lease,), None):
+        with follower.member.renewals.keeping_alive((lease,), None):
             await lost.wait()
         await asyncio.sleep(10)
         assert statuses(changes) == [Status.DOWN]
@@ -211,7 +211,7 @@ async def test_a_lost_renewal_is_repeated_while_its_request_waits(tmp_path):
         lease = (await follower.service.register(payment(1, ttl_s=6, grace_s=60))).entry.lease
         await leader.catalog.catch_up()
         changes, lost = Observer(leader), lose_first_forwarded_renewal(leader)
-        with follower.node.renewals.keeping_alive((lease,), None):
+        with follower.member.renewals.keeping_alive((lease,), None):
             await asyncio.sleep(15)
         assert lost.is_set()
         assert statuses(changes) == []

@@ -20,7 +20,7 @@ from tests.unit.registry.cluster import PAYMENT, payment, registry_cluster
 from tests.unit.registry.test_history import compact
 from tests.unit.registry.watch.test_final_events import received
 from tests.unit.registry.watch.test_watching import ONE, single, subscribe
-from tests.unit.store.node.nodes import grant, put
+from tests.unit.store.member.nodes import grant, put
 
 KEY = instance_key(ONE)
 Named = tuple[int, InstanceName, str, Reason]
@@ -32,7 +32,7 @@ def plain(**fields: Any) -> bytes:
 
 async def delete(service: RegistryService) -> None:
     request = rpc_pb2.DeleteRangeRequest(key=KEY)
-    await service.node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
+    await service.member.write_async(CommandKind.DELETE_RANGE, request.SerializeToString())
 
 
 async def watched(subscriber: Subscriber) -> list[Named]:
@@ -57,8 +57,8 @@ async def agreed_names(service: RegistryService, live: Subscriber) -> list[str]:
             assert await recorded(service, scope, newest_first=True) == expected
         for each in expected:
             assert await recorded(service, PAYMENT, revision=each[0], limit=1) == [each]
-        await put(service.node, b"unrelated")
-        await compact(service.node)
+        await put(service.member, b"unrelated")
+        await compact(service.member)
     return [event for _, _, event, _ in expected]
 
 
@@ -91,7 +91,7 @@ async def test_changes_through_the_registry(tmp_path: Path) -> None:
 async def test_plain_keys(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
-        node = service.node
+        node = service.member
         live, _ = await subscribe(service, PAYMENT, EVERYTHING)
         lease = await grant(node, 2)
         await put(node, KEY, plain(), lease)
@@ -117,7 +117,7 @@ async def test_plain_keys(tmp_path: Path) -> None:
 async def test_puts_of_values_that_have_a_reason(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
-        node = service.node
+        node = service.member
         live, _ = await subscribe(service, PAYMENT, EVERYTHING)
         instance = (await service.register(payment(1), persistent=True)).entry.valid_instance
         await put(node, KEY, encode(instance._replace(weight=2)))
@@ -140,7 +140,7 @@ async def test_puts_of_values_that_have_a_reason(tmp_path: Path) -> None:
 async def test_update_of_a_key_that_is_older_than_the_history(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         service = single(cluster)
-        node = service.node
+        node = service.member
         created = await put(node, KEY, plain())
         await put(node, KEY, plain(weight=2))
         await node.write_async(CommandKind.TRIM_JOURNAL, created.to_bytes(8) + bytes(8))

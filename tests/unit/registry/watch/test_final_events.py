@@ -29,7 +29,7 @@ from tests.unit.registry.watch.test_watching import (
     slow,
     subscribe,
 )
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 TWO = InstanceName(*PAYMENT, "payment-2")
 THREE = InstanceName(*PAYMENT, "payment-3")
@@ -45,7 +45,7 @@ WAYS_TO_LEAVE: dict[str, tuple[Selection, Change]] = {
     "version": (Selection(version="1"), lambda service: service.register(slow(version="2"))),
     "standby": (HEALTHY, lambda service: service.register(slow(weight=0))),
     "zone": (NEAR, lambda service: service.register(slow(2, zone="east"))),
-    "invalid": (EVERYTHING, lambda service: put(service.node, instance_key(ONE), b"oops")),
+    "invalid": (EVERYTHING, lambda service: put(service.member, instance_key(ONE), b"oops")),
 }
 
 
@@ -162,7 +162,7 @@ async def test_snapshot_after_a_gap_has_the_final_events(tmp_path: Path, compact
         await service.register(slow(2))
         await asyncio.sleep(4)
         if compacted:
-            await compact(service.node)
+            await compact(service.member)
         service.catalog.changed(None)
         await service.catalog.wait_in_sync()
         await asyncio.sleep(0)
@@ -257,8 +257,8 @@ async def test_random_changes_with_stalls_resumes_and_reloads(tmp_path: Path, se
                 changes = rng.randint(1, 3)
                 await asyncio.gather(*(change_randomly(services[0], rng) for _ in range(changes)))
                 if rng.random() < 0.05:
-                    await put(services[0].node, b"unrelated")
-                    await compact(services[0].node)
+                    await put(services[0].member, b"unrelated")
+                    await compact(services[0].member)
                 if rng.random() < 0.05:
                     rng.choice(services).catalog.changed(None)
                 for each in services:

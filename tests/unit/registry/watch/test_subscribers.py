@@ -17,7 +17,7 @@ from kvstore.registry.watch.feeds import Batch, Scope, Subscriber
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import PAYMENT, RegistryCluster, payment, registry_cluster
-from tests.unit.store.node.nodes import put, running
+from tests.unit.store.member.nodes import put, running
 
 ONE = InstanceName(*PAYMENT, "payment-1")
 
@@ -94,7 +94,7 @@ async def test_all_members_are_queried_and_non_acking_clients_are_counted(tmp_pa
             await client(c, "other", ServiceName("default", "search"), acks=False),
         ]
         c.service.subscribers.non_acking["dns"] = lambda service: int(service == PAYMENT)
-        stream = b.node.kv.watches.open(lambda: None)
+        stream = b.member.kv.watches.open(lambda: None)
         create = rpc_pb2.WatchCreateRequest(
             key=b"/kvstore/services/", range_end=b"/kvstore/services0"
         )
@@ -123,7 +123,7 @@ async def test_laggards_are_named_with_their_member(tmp_path: Path) -> None:
         (laggard,) = result.laggards
         assert (laggard.id, laggard.member_id, laggard.member_name) == (
             "lazy",
-            b.node.member_id,
+            b.member.member_id,
             "b",
         )
         assert laggard.acked_revision == registered
@@ -163,11 +163,11 @@ async def test_unreachable_member_is_reported(tmp_path: Path) -> None:
         others = [each for each in cluster.registries.values() if each not in (follower, leader)]
         (away,) = others
         await away.stop()
-        await away.node.stop()
+        await away.member.stop()
         result = (await follower.service.deregister(ONE, wait_s=0.5)).acknowledged
         assert result is not None
         assert not result.complete
-        assert result.silent_members == [away.node.member_id]
+        assert result.silent_members == [away.member.member_id]
 
 
 @on_loop
@@ -182,7 +182,7 @@ async def test_restarted_member_waits_for_subscribers_to_reconnect(
         await registry.service.register(slow())
         result = (await registry.service.drain(PAYMENT, "payment-1", wait_s=1)).acknowledged
         assert result is not None
-        assert result.silent_members == [registry.node.member_id]
+        assert result.silent_members == [registry.member.member_id]
         draining = asyncio.ensure_future(
             registry.service.drain(PAYMENT, "payment-1", undo=True, wait_s=10)
         )

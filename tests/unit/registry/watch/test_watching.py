@@ -21,7 +21,7 @@ from kvstore.registry.watch.feeds import ALL_NAMESPACES, Batch, Progress, Scope,
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import PAYMENT, RegistryCluster, payment, registry_cluster
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 ONE = InstanceName(*PAYMENT, "payment-1")
 OTHER = ServiceName("default", "search")
@@ -113,13 +113,13 @@ async def test_irrelevant_changes_wake_no_subscriber(tmp_path: Path) -> None:
         await service.register(slow(2))
         value = service.catalog.entry(ONE)
         assert value is not None
-        await put(service.node, instance_key(ONE), value.value, value.lease)
+        await put(service.member, instance_key(ONE), value.value, value.lease)
         assert await quiet(tagged)
         assert await quiet(other)
         assert other.feed.flushes == 0, "the feed must not process other services"
         assert tagged.feed.flushes > 0
         # An instance overwritten with an invalid value leaves the selection.
-        await put(service.node, instance_key(ONE), b"oops")
+        await put(service.member, instance_key(ONE), b"oops")
         message = await batch(tagged)
         assert events(message) == [("updated", "payment-1", True)]
         assert "not JSON" in message.events[0].reason.text
@@ -225,7 +225,7 @@ async def test_resume_waits_only_for_unrelated_writes_to_apply(tmp_path: Path) -
         )
         await asyncio.sleep(0.1)
         assert not back.done()
-        assert await put(service.node, b"elsewhere") == message
+        assert await put(service.member, b"elsewhere") == message
         assert isinstance(await soon((await back).next()), Progress)
         assert clock() - started < 1
 
@@ -241,7 +241,7 @@ async def test_lagging_partitioned_member_rejects_resume(tmp_path: Path) -> None
 
         with (
             patch.object(limits, "RESUME_WAIT_S", 0.05),
-            patch.object(service.node, "linearize", cut_off),
+            patch.object(service.member, "linearize", cut_off),
             pytest.raises(EtcdError, match=f"after revision 1000: .* at revision {message} "),
         ):
             await service.watching.subscribe(PAYMENT, HEALTHY, after_revision=1000)
@@ -323,10 +323,10 @@ async def test_idle_stream_gets_progress_and_leader_loss_notifications(
             await service.register(slow()._replace(service=OTHER.service))
             message = await soon(subscriber.next())
             assert isinstance(message, Progress)
-            assert message.revision == service.node.revision
+            assert message.revision == service.member.revision
             leader = await cluster.leader()
             await leader.stop()
-            await leader.node.stop()
+            await leader.member.stop()
             with patch.object(limits, "WATCH_PROGRESS_S", 60.0):
                 await until_async(lambda: not service.has_leader)
                 # Skip earlier notifications until the one for the lost leader.
@@ -359,12 +359,12 @@ async def test_sliced_snapshot_is_shared_and_later_changes_are_diffed(tmp_path: 
         count = limits.READING_SLICE_INSTANCES + 10
         names = [InstanceName("default", f"s{n // 2:03}", f"i{n % 2}") for n in range(count)]
         value = b'{"address":"10.0.0.1","port":80}'
-        await asyncio.gather(*(put(service.node, instance_key(n), value) for n in names[::-1]))
+        await asyncio.gather(*(put(service.member, instance_key(n), value) for n in names[::-1]))
         selection = Selection(prefer_zone="a", only_preferred=True)
         subscribers = [await service.watching.subscribe("default", selection) for _ in range(2)]
         first, second = await asyncio.gather(*map(batch, subscribers))
         assert first is second
         assert [entry.name for entry in first.entries] == names
-        await put(service.node, instance_key(names[0]), value.replace(b"}", b',"zone":"a"}'))
+        await put(service.member, instance_key(names[0]), value.replace(b"}", b',"zone":"a"}'))
         changes = events(await batch(subscribers[0]))
         assert [change[1:] for change in changes] == [("i0", False), ("i1", True)]

@@ -15,7 +15,7 @@ from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.backup.bbolt_writer import BoltWriter, in_memory
 from kvstore.store.backup.history import keys_at
 from kvstore.store.backup.importing import import_file
-from kvstore.store.node.data.restore import RestoreError, restore, snapshot_status
+from kvstore.store.member.data.restore import RestoreError, restore, snapshot_status
 from kvstore.store.statemachine import StateMachine, run
 from kvstore.store.statemachine.tables import REVISIONS, revision_key
 from tests.support.memory_store import MemoryStore

@@ -16,12 +16,12 @@ import pytest
 
 from kvstore.base.metrics import Metrics
 from kvstore.errors import LEASE_NOT_FOUND
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.transport import Cluster, LocalMember
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.transport import Cluster, LocalMember
 from kvstore.store.peers import wire
 from kvstore.store.peers.network import Peers, TcpNetwork
 from kvstore.store.peers.wire import Hello
-from kvstore.store.statemachine import Member
+from kvstore.store.statemachine import MemberRecord
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.snapshot import SnapshotHeader, SnapshotWriter
 from kvstore.store.storage.store import EngineInfo
@@ -100,7 +100,7 @@ class PeerHarness:
         self.unreachable: list[int] = []
         self.snapshots: list[tuple[InstallSnapshot, Path]] = []
         self.requests: list[bytes] = []
-        self.other_members: Sequence[Member] = ()
+        self.other_members: Sequence[MemberRecord] = ()
         """The other members that it includes in its member list."""
         self.removed: set[int] = set()
         self.removal_notices = 0
@@ -113,7 +113,7 @@ class PeerHarness:
         listened = self.url
         if proxy is not None:
             self.url = f"{scheme}://127.0.0.1:{proxy.add(self.port)}"
-        config = NodeConfig(
+        config = MemberConfig(
             name=f"m{number}",
             data_dir=directory,
             listen_peer_urls=(listened,),
@@ -145,8 +145,10 @@ class PeerHarness:
         self.network = TcpNetwork(**settings)
         self.peers = Peers(self.local, self.network)
 
-    def member(self) -> Member:
-        return Member(self.number, f"m{self.number}", (self.url,), ("http://client:1",), False)
+    def member(self) -> MemberRecord:
+        return MemberRecord(
+            self.number, f"m{self.number}", (self.url,), ("http://client:1",), False
+        )
 
     def _on_removed(self) -> None:
         self.removal_notices += 1

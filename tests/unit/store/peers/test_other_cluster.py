@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from kvstore.store.node.transport import Cluster
+from kvstore.store.member.transport import Cluster
 from kvstore.store.peers.limits import HANDSHAKE_BYTES_MAX
 from kvstore.store.peers.network import other_cluster_rejection
 from kvstore.store.peers.wire import VERSION, Hello, Purpose
-from kvstore.store.statemachine import Member
+from kvstore.store.statemachine import MemberRecord
 
 URL = "http://c:2380"
 OLD = Hello(VERSION, Purpose.PEER, 0xBAD, 7, 1, (URL,))
 RESTORED = Cluster(
     0x900D,
     (
-        Member(1, "a", ("http://a:2380",), ("http://a:2379",)),
-        Member(3, "c", (URL,), ("http://c:2379",)),
+        MemberRecord(1, "a", ("http://a:2380",), ("http://a:2379",)),
+        MemberRecord(3, "c", (URL,), ("http://c:2379",)),
     ),
 )
 
@@ -34,7 +34,9 @@ def test_member_without_a_majority_gives_no_advice() -> None:
 
 
 def test_error_for_a_large_cluster_stays_within_the_handshake_limit() -> None:
-    many = [Member(n, f"m{n}", (f"http://m{n}:1",), (f"http://m{n}:2",)) for n in range(9, 500)]
+    many = [
+        MemberRecord(n, f"m{n}", (f"http://m{n}:1",), (f"http://m{n}:2",)) for n in range(9, 500)
+    ]
     cluster = Cluster(0x900D, (*RESTORED.members, *many))
     reason = other_cluster_rejection(OLD, cluster, has_majority=True)
     assert "member replace 3 --name=c" in reason

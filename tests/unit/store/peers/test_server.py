@@ -17,12 +17,18 @@ import pytest
 
 from kvstore.errors import LEASE_NOT_FOUND, TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.security.server_tls import Security
-from kvstore.store.node.transport import LEADER_QUERY, MEMBERS_QUERY, Cluster, JoinState, JoinStatus
+from kvstore.store.member.transport import (
+    LEADER_QUERY,
+    MEMBERS_QUERY,
+    Cluster,
+    JoinState,
+    JoinStatus,
+)
 from kvstore.store.peers import link, server, wire
 from kvstore.store.peers.address import Address
 from kvstore.store.peers.network import TLS_REQUIRED_FRAME, Peers, TcpNetwork
 from kvstore.store.peers.wire import FrameKind, Purpose
-from kvstore.store.statemachine import Member
+from kvstore.store.statemachine import MemberRecord
 from raft.messages import to_wire
 from tests.support.certificates import CertificateAuthority
 from tests.support.event_loops import on_loop
@@ -81,7 +87,7 @@ async def test_learners_do_not_count_toward_a_majority(
 ) -> None:
     async with PeerGroup(tmp_path, 1, 4, 5, 6) as (one, *learners):
         old = PeerHarness(2, tmp_path, cluster_id=0xBAD)
-        voters = [old.member(), Member(3, "m3", ("http://127.0.0.1:9",))]
+        voters = [old.member(), MemberRecord(3, "m3", ("http://127.0.0.1:9",))]
         near = [each.member()._replace(is_learner=True) for each in learners]
         one.other_members = [*voters, *near]
         one.peers.update(one.other_members)
@@ -97,7 +103,7 @@ async def test_connection_to_the_wrong_member_is_rejected(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
-        one.peers.update([two.member(), Member(3, "m3", (two.url,))])
+        one.peers.update([two.member(), MemberRecord(3, "m3", (two.url,))])
         await until_async(lambda: lines(caplog, "this is member 2, not member 3"))
         assert one.peers.active_since(3) is None
 
@@ -252,7 +258,7 @@ async def test_connections_are_bounded(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(server, "INBOUND_CONNECTIONS_MAX", 0)
     async with PeerGroup(tmp_path, 1) as (one,):
         # Each peer may need three connections.
-        one.peers.update([Member(2, "m2", ("http://127.0.0.1:9",))])
+        one.peers.update([MemberRecord(2, "m2", ("http://127.0.0.1:9",))])
         opened = [await asyncio.open_connection("127.0.0.1", one.port) for _ in range(6)]
         await until_async(lambda: sum(reader.at_eof() for reader, _ in opened) == 3)
         assert len(one.peers._server._open) == 3

@@ -15,7 +15,7 @@ import pytest
 from kvstore.store.peers import snapshot_transfer, wire
 from kvstore.store.peers.limits import HANDSHAKE_BYTES_MAX
 from kvstore.store.peers.wire import FrameKind
-from kvstore.store.statemachine import Member
+from kvstore.store.statemachine import MemberRecord
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.limits import STREAM_BLOCK_BYTES
 from kvstore.store.storage.snapshot import FRAME_HEADER_BYTES, image
@@ -370,7 +370,7 @@ async def test_stop_cancels_transfers_rpcs_and_connection_attempts(tmp_path: Pat
             one.peers.send_snapshot(2, announcement(), FileContent(path, 4 * 1024**2))
         )
         pending_call = asyncio.create_task(one.peers.call(2, "wait", b"", 5.0))
-        one.peers.update([two.member(), Member(3, "m3", ("http://127.0.0.1:1",))])
+        one.peers.update([two.member(), MemberRecord(3, "m3", ("http://127.0.0.1:1",))])
         await until_async(lambda: files(two) and two.requests)
     with pytest.raises(ConnectionError):
         await pending_call

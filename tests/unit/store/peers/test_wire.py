@@ -8,10 +8,10 @@ import msgpack
 import pytest
 from hypothesis import strategies as st
 
-from kvstore.store.node.transport import Cluster
+from kvstore.store.member.transport import Cluster
 from kvstore.store.peers import wire
 from kvstore.store.peers.wire import FrameError, FrameKind, FrameReader, Hello
-from kvstore.store.statemachine import Member
+from kvstore.store.statemachine import MemberRecord
 from raft.messages import Append, to_wire
 from raft.types import Entry
 from tests.support.sizes import for_examples
@@ -136,9 +136,9 @@ def test_only_the_version_is_parsed_from_a_hello_of_another_version() -> None:
     30,
     200,
     U64,
-    st.lists(st.builds(Member, U64, text(max_size=9), URLS, URLS, st.booleans()), max_size=4),
+    st.lists(st.builds(MemberRecord, U64, text(max_size=9), URLS, URLS, st.booleans()), max_size=4),
 )
-def test_cluster_round_trips(cluster_id: int, members: list[Member]) -> None:
+def test_cluster_round_trips(cluster_id: int, members: list[MemberRecord]) -> None:
     cluster = Cluster(cluster_id, tuple(members))
     ((kind, fields),) = read_all(FrameReader(1 << 16), [wire.cluster_frame(cluster)])
     assert kind == FrameKind.CLUSTER

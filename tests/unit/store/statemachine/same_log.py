@@ -20,7 +20,7 @@ from kvstore.store.statemachine import (
     BatchItem,
     CommandKind,
     ConfContext,
-    Member,
+    MemberRecord,
     Principal,
     StateMachine,
     batch_payload,
@@ -211,12 +211,12 @@ class Log:
     def _members(self) -> None:
         number = 1 + self._below(6)
         learner = self._chance(0.5)
-        member = Member(number, "", (f"http://{number}",), (), learner)
+        member = MemberRecord(number, "", (f"http://{number}",), (), learner)
         kind = ConfChangeKind.ADD_LEARNER if learner else ConfChangeKind.ADD_VOTER
         if self._chance(0.2):
-            kind, member = ConfChangeKind.REMOVE, Member(number)
+            kind, member = ConfChangeKind.REMOVE, MemberRecord(number)
         elif not learner and self._chance(0.3):
-            member = Member(number)
+            member = MemberRecord(number)
         promote = kind == ConfChangeKind.ADD_VOTER and not member.peer_urls
         context = ConfContext(len(self.entries), member, promote, max_learners=2)
         data = ConfChange(kind, number, context.encode()).encode()

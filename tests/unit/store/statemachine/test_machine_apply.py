@@ -23,7 +23,7 @@ from kvstore.store.statemachine import (
     CommandKind,
     ConfContext,
     FormatError,
-    Member,
+    MemberRecord,
     StateMachine,
     StateMachineConfig,
     encode,
@@ -263,7 +263,7 @@ def test_rejection_leaves_no_traceback_on_shared_error(bench: Bench) -> None:
 
 
 def test_bootstrap_sets_members_and_applied_index(bench: Bench) -> None:
-    members = [Member(2, "b", ("http://b",)), Member(1, "a", ("http://a",), (), True)]
+    members = [MemberRecord(2, "b", ("http://b",)), MemberRecord(1, "a", ("http://a",), (), True)]
     bench.machine.bootstrap(members, index=5, term=1)
     bench.reopen()
     machine = bench.machine
@@ -278,7 +278,9 @@ def test_bootstrap_sets_members_and_applied_index(bench: Bench) -> None:
 
 def test_membership_change_is_visible_only_after_commit(bench: Bench) -> None:
     change = ConfChange(
-        ConfChangeKind.ADD_VOTER, 9, ConfContext(77, Member(9, peer_urls=("http://n",))).encode()
+        ConfChangeKind.ADD_VOTER,
+        9,
+        ConfContext(77, MemberRecord(9, peer_urls=("http://n",))).encode(),
     )
     batch = bench.machine.begin([bench.entry(change), *_later(_puts(bench, b"a"))])
     batch.step(1)
@@ -295,7 +297,7 @@ def test_members_with_different_learner_limits_agree() -> None:
         for limit in (1, 2)
     ]
     for number in (8, 9):
-        new = Member(number, peer_urls=(f"http://{number}",), is_learner=True)
+        new = MemberRecord(number, peer_urls=(f"http://{number}",), is_learner=True)
         context = ConfContext(number, new, max_learners=2)
         change = ConfChange(ConfChangeKind.ADD_LEARNER, number, context.encode())
         for bench in benches:

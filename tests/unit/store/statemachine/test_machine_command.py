@@ -14,7 +14,7 @@ from kvstore.store.statemachine import (
     CommandError,
     CommandKind,
     ConfContext,
-    Member,
+    MemberRecord,
     decode,
     encode,
 )
@@ -104,12 +104,12 @@ def test_malformed_payloads_are_errors(payload: bytes) -> None:
 
 
 def test_conf_context_round_trip() -> None:
-    member = Member(2**64 - 1, "n", ("http://p",), ("http://c",), True)
+    member = MemberRecord(2**64 - 1, "n", ("http://p",), ("http://c",), True)
     context = ConfContext(2**64 - 1, member, promote=True)
     assert ConfContext.decode(context.encode()) == context
     context = ConfContext(1, member, max_learners=1)
     assert ConfContext.decode(context.encode()) == context
-    voter = ConfContext(1, Member(2), max_learners=1)
-    assert voter.encode() == ConfContext(1, Member(2)).encode(), (
+    voter = ConfContext(1, MemberRecord(2), max_learners=1)
+    assert voter.encode() == ConfContext(1, MemberRecord(2)).encode(), (
         "other versions would read it as promote"
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore import __version__
-from kvstore.store.statemachine import CommandError, CommandKind, FormatError, Member
+from kvstore.store.statemachine import CommandError, CommandKind, FormatError, MemberRecord
 from kvstore.store.statemachine.features import KNOWN, features_payload
 from kvstore.store.storage.store import Store
 from tests.unit.store.statemachine.kit import Bench
@@ -17,7 +17,7 @@ NEW = {"new": "7.1"}
 def bench(store: Store, monkeypatch: pytest.MonkeyPatch) -> Bench:
     monkeypatch.setitem(KNOWN, "new", "7.1")
     bench = Bench(store)
-    bench.machine.bootstrap([Member(1), Member(2, is_learner=True)], index=1, term=1)
+    bench.machine.bootstrap([MemberRecord(1), MemberRecord(2, is_learner=True)], index=1, term=1)
     return bench
 
 

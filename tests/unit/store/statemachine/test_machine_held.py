@@ -34,7 +34,7 @@ from kvstore.store.storage.errors import StorageError, StoreFullError
 from kvstore.store.storage.store import Store
 from raft.types import Entry
 from tests.support.memory_store import MemoryStore, MemoryWriteTxn
-from tests.unit.store.node.dict_store import DictStore
+from tests.unit.store.member.dict_store import DictStore
 from tests.unit.store.statemachine.kit import Bench, finish
 from tests.unit.store.statemachine.stores import KINDS, open_store
 

@@ -13,7 +13,7 @@ from kvstore.pb.rpc_pb2 import (
     RangeRequest,
     RangeResponse,
 )
-from kvstore.store.statemachine import CommandKind, Member, StateMachine
+from kvstore.store.statemachine import CommandKind, MemberRecord, StateMachine
 from kvstore.store.statemachine.limits import COUNT_CACHE_ENTRIES
 from kvstore.store.statemachine.reads.ranges import CountCache
 from kvstore.store.statemachine.tables import LEASES, REVISIONS, revision_key
@@ -199,7 +199,7 @@ def test_state_hash_covers_every_table(bench: Bench) -> None:
     bench.apply(LeaseGrantRequest(ID=5, TTL=60))
     bench.put(b"b", b"1", lease=5)
     bench.apply(AlarmRequest(action=1, memberID=3, alarm=1), CommandKind.ALARM)
-    context = ConfContext(1, Member(1, peer_urls=("http://a",))).encode()
+    context = ConfContext(1, MemberRecord(1, peer_urls=("http://a",))).encode()
     bench.apply(ConfChange(ConfChangeKind.ADD_VOTER, 1, context))
     assert changed()
     assert not changed()

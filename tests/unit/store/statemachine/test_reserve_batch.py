@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from kvstore.errors import CORRUPT
 from kvstore.pb import rpc_pb2
-from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchFailure, BatchItem, Member
+from kvstore.store.statemachine import (
+    ANY_REVISION,
+    BatchAction,
+    BatchFailure,
+    BatchItem,
+    MemberRecord,
+)
 from kvstore.store.statemachine.command import CommandKind, batch_payload, read_outcomes
 from kvstore.store.statemachine.features import HEALTH_RESERVE, KNOWN, features_payload
 from kvstore.store.storage.store import Store
@@ -13,7 +19,7 @@ from tests.unit.store.statemachine.kit import Bench
 
 def test_reserve_batch_bypasses_only_nospace_and_needs_feature(store: Store) -> None:
     bench = Bench(store)
-    bench.machine.bootstrap([Member(1)], index=1, term=1)
+    bench.machine.bootstrap([MemberRecord(1)], index=1, term=1)
     put = batch_payload(0, 0, [BatchItem(b"k", ANY_REVISION, BatchAction.PUT_KEEP, b"v")])
 
     def activate(alarm: rpc_pb2.AlarmType) -> None:

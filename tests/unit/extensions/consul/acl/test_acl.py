@@ -15,8 +15,8 @@ from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.pb import rpc_pb2
 from kvstore.registry.authorization import PRINCIPAL
-from kvstore.store.node.node import CommandKind
-from kvstore.store.node.users import AuthChange, AuthMethod, Principal
+from kvstore.store.member.member import CommandKind
+from kvstore.store.member.users import AuthChange, AuthMethod, Principal
 from kvstore.store.statemachine.auth.acl import Access, RuleSet
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontend_users import Users
@@ -60,7 +60,7 @@ async def secured(directory, *names):
 
 
 def node_of(api):
-    return next(iter(api.opened.apis.values())).authenticator._node
+    return next(iter(api.opened.apis.values())).authenticator._member
 
 
 def test_precedence():

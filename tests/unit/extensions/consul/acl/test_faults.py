@@ -20,8 +20,8 @@ from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.frontends.http.server import PORT
 from kvstore.pb.rpc_pb2 import AlarmRequest
 from kvstore.registry.authorization import PRINCIPAL
-from kvstore.store.node.node import CommandKind
-from kvstore.store.node.users import MEMBER, AuthChange
+from kvstore.store.member.member import CommandKind
+from kvstore.store.member.users import MEMBER, AuthChange
 from kvstore.store.statemachine.auth.acl import NO_ACLS, Access, AclRecord, Rule, RuleSet
 from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.acl.test_acl import (
@@ -214,9 +214,9 @@ async def test_permissions_can_be_removed_while_the_store_is_full(tmp_path):
 async def test_a_deleted_token_learns_no_check_status_from_a_lagging_member(tmp_path):
     async with secured(tmp_path, "a", "b", "c") as root:
         leader, follower = await root.opened.world.leader(), await root.opened.world.follower()
-        ahead = root(leader.node.config.name)
+        ahead = root(leader.member.config.name)
         client = await client_with(ahead, "p", rules("session_prefix  write"))
-        behind = client(follower.node.config.name)
+        behind = client(follower.member.config.name)
         await behind.put("session/create")
         async with lagging(follower):
             await ahead.request("DELETE", f"acl/token/{client.token['AccessorID']}")

@@ -13,7 +13,7 @@ from tests.support.in_process.frontend_users import Users
 from tests.support.in_process.frontends import HttpResponse
 from tests.unit.extensions.consul.acl.test_acl import secured
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 
 class BlockingQuery:

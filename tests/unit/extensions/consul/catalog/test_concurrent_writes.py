@@ -34,7 +34,7 @@ async def two_members(directory: Path) -> AsyncIterator[tuple[ConsulClient, Cons
     """Yields clients of the leader and of a follower. Only different members can conflict."""
     async with serving(directory, "a", "b", "c") as api:
         leader, follower = await api.opened.world.leader(), await api.opened.world.follower()
-        yield api(leader.node.config.name), api(follower.node.config.name)
+        yield api(leader.member.config.name), api(follower.member.config.name)
 
 
 async def overtake(
@@ -46,7 +46,7 @@ async def overtake(
 ) -> None:
     """Holds the leader's first write of a `held` key that `slow` causes, until `api` has had the
     request `fast` acknowledged."""
-    node = (await api.opened.world.leader()).node
+    node = (await api.opened.world.leader()).member
     batch = node.kv.write_batch
     proposal: asyncio.Future[Callable[[], None]] = asyncio.Future()
 
@@ -113,7 +113,7 @@ async def test_an_expiry_does_not_undo_a_later_update(
             (each.lease for each in registry.catalog.table(CONSUL_CATALOG_PREFIX).by_key.values()),
         )
         await overtake(
-            other, lambda: Leases(registry.node).revoke(lease), "agent/check/pass/up", held=key
+            other, lambda: Leases(registry.member).revoke(lease), "agent/check/pass/up", held=key
         )
         await asyncio.sleep(SWEEP_S)
         assert (await api.statuses())["up"] == "passing"
@@ -379,7 +379,7 @@ async def test_a_moving_check_keeps_the_last_of_two_opposite_updates(
         for name in ("web", "db"):
             await api.register(name, Check={**HEARTBEAT, "CheckID": name})
         await api.put("agent/check/register", {**UP, "ServiceID": source})
-        kv = (await api.opened.world.leader()).node.kv
+        kv = (await api.opened.world.leader()).member.kv
         write, writes, updates = kv.write_batch, count(), {0: "fail", step: "pass"}
 
         async def update_and_write(verb: str, propose: Callable[[], None]) -> None:

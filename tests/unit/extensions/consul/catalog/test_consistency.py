@@ -27,7 +27,7 @@ async def members(api):
     leader, follower = await api.opened.world.leader(), await api.opened.world.follower()
     await api.put("catalog/register", WEB)
     await follower.catalog.catch_up()
-    return leader, follower, api(leader.node.config.name), api(follower.node.config.name)
+    return leader, follower, api(leader.member.config.name), api(follower.member.config.name)
 
 
 async def look_up(api, times=1):
@@ -59,7 +59,7 @@ async def test_a_leader_catches_up_first(tmp_path, repeats, is_deposed):
         leader, follower, behind, ahead = await members(api)
         await look_up(behind, repeats)
         if is_deposed:
-            await leader.node.cluster.move_leader(follower.node.member_id, 10)
+            await leader.member.cluster.move_leader(follower.member.member_id, 10)
         async with lagging(leader):
             await ahead.put("catalog/deregister", NODE)
         assert await look_up(behind) == await look_up(ahead)
@@ -99,7 +99,7 @@ async def test_a_leader_needs_one_read_round_for_a_burst_of_lookups(tmp_path):
     async with serving(tmp_path, "a", "b") as api:
         leader, _, client, _ = await members(api)
         await asyncio.sleep(1)
-        rounds = runtime_of(leader.node).core.rounds
+        rounds = runtime_of(leader.member).core.rounds
         before = rounds.started
         for _ in range(10):
             assert await client.get(LOOKUP)

@@ -131,7 +131,7 @@ async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
 async def test_locks_and_leases_are_based_on_the_current_state(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b") as api:
         leader, follower = await api.opened.world.leader(), await api.opened.world.follower()
-        ahead, behind = api(leader.node.config.name), api(follower.node.config.name)
+        ahead, behind = api(leader.member.config.name), api(follower.member.config.name)
         first, second = [
             json_of(await ahead.request("PUT", "session/create", {"LockDelay": "60s"}))["ID"]
             for _ in range(2)
@@ -166,13 +166,13 @@ async def test_a_deposed_leader_moves_all_services_of_a_node(
 ) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         deposed, heir = await api.opened.world.leader(), await api.opened.world.follower()
-        behind, ahead = api(deposed.node.config.name), api(heir.node.config.name)
+        behind, ahead = api(deposed.member.config.name), api(heir.member.config.name)
         await behind.put(REGISTER, NODE)
-        term = deposed.node.term
-        await deposed.node.cluster.move_leader(heir.node.member_id, 10)
+        term = deposed.member.term
+        await deposed.member.cluster.move_leader(heir.member.member_id, 10)
         async with lagging(deposed):
             await ahead.put(REGISTER, DB)
-        monkeypatch.setattr(deposed.node.cluster, "caught_up_term", lambda: term)
+        monkeypatch.setattr(deposed.member.cluster, "caught_up_term", lambda: term)
         await behind.put(REGISTER, {**WEB, "Address": "10.0.0.2"})
         await deposed.catalog.catch_up()
         (db,) = deposed.catalog.entries(ServiceName("default", "db"))
@@ -225,7 +225,7 @@ async def test_an_unchanged_node_moves_no_service(tmp_path: Path, address: str) 
 async def test_a_new_session_is_based_on_the_current_checks_and_node(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b") as api:
         leader, follower = await api.opened.world.leader(), await api.opened.world.follower()
-        ahead, behind = api(leader.node.config.name), api(follower.node.config.name)
+        ahead, behind = api(leader.member.config.name), api(follower.member.config.name)
 
         async def create_after(status: str, node: str, checks: list[str]) -> int:
             check = {"Name": "disk", "Status": status}
@@ -238,7 +238,7 @@ async def test_a_new_session_is_based_on_the_current_checks_and_node(tmp_path: P
         assert await create_after("critical", "one", ["disk"]) == 500
         assert await create_after("passing", "two", []) == 200
         assert [each["Node"] for each in await ahead.get("session/list")] == ["two"]
-        assert len(leader.node.machine.leases) == 1
+        assert len(leader.member.machine.leases) == 1
         await ahead.put("catalog/deregister", {"Node": "two"})
         await asyncio.sleep(1)
         assert await ahead.get("session/list") == []

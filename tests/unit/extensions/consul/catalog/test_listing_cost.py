@@ -106,7 +106,7 @@ async def test_cached_reads_see_writes_through_other_members(tmp_path):
 async def test_lists_show_the_index_of_a_write_that_changes_nothing(tmp_path):
     async with serving(tmp_path) as api:
         await api.register("web", Check={"TTL": "1h"})
-        node = (await api.opened.world.leader()).node
+        node = (await api.opened.world.leader()).member
         request = RangeRequest(key=SERVICES_PREFIX, range_end=prefix_end(SERVICES_PREFIX))
         (kv,) = (await read_ranges(node, [request]))[1][0].kvs
         for _ in range(2):

@@ -98,7 +98,7 @@ async def test_response_reports_missing_leader(tmp_path: Path) -> None:
         first, *others = api.opened.world.registries.values()
         for registry in others:
             await registry.stop()
-            await registry.node.stop()
+            await registry.member.stop()
         await until_async(lambda: not first.service.has_leader)
         old = await api.request("GET", "health/service/web?stale")
         assert (old.headers["X-Consul-Knownleader"], old.text) == ("false", response.text)

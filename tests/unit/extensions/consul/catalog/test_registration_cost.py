@@ -25,7 +25,7 @@ def body(node: str, id_: str = "web", output: str = "", **fields: Any) -> dict[s
 
 def count_read_rounds(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> list[None]:
     rounds: list[None] = []
-    linearize = registry.node.linearize
+    linearize = registry.member.linearize
 
     async def counted() -> None:
         # Background tasks of a new leader also read.
@@ -34,7 +34,7 @@ def count_read_rounds(registry: Registry, monkeypatch: pytest.MonkeyPatch) -> li
             rounds.append(None)
         await linearize()
 
-    monkeypatch.setattr(registry.node, "linearize", counted)
+    monkeypatch.setattr(registry.member, "linearize", counted)
     return rounds
 
 
@@ -49,10 +49,10 @@ async def test_writes_and_reads_per_request(
         rounds = count_read_rounds(registry, monkeypatch)
 
         async def cost(request: dict[str, Any]) -> tuple[int, int]:
-            revision = registry.node.revision
+            revision = registry.member.revision
             rounds.clear()
             await api.put("catalog/register", request)
-            return registry.node.revision - revision, len(rounds)
+            return registry.member.revision - revision, len(rounds)
 
         assert await cost(body("n")) == (2, 0)
         assert await cost(body("n")) == (0, 1)
@@ -70,9 +70,9 @@ async def test_writes_and_reads_per_request(
 async def test_concurrent_registrations_share_entries(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as api:
         registry = await api.opened.world.leader()
-        revision = registry.node.revision
+        revision = registry.member.revision
         await asyncio.gather(*(api.put("catalog/register", body(f"n{i}")) for i in range(30)))
-        assert registry.node.revision - revision < 20
+        assert registry.member.revision - revision < 20
 
         # All three members create the same node at once.
         await asyncio.gather(
@@ -108,7 +108,7 @@ async def test_a_deposed_leader_does_not_register_from_its_stale_state(
         late = asyncio.ensure_future(api(name).put("catalog/register", body("n")))
         await prepared.wait()
         heir = await world.follower()
-        await old.node.cluster.move_leader(heir.node.member_id, 10)
+        await old.member.cluster.move_leader(heir.member.member_id, 10)
         other = next(each for each in "abc" if each != name)
         renamed = {"Service": {"ID": "web", "Service": "former"}, "Check": None}
         await api(other).put("catalog/register", body("n", **renamed, NodeMeta={"former": "yes"}))
@@ -125,7 +125,7 @@ async def test_node_records_after_a_catalog_reload(tmp_path: Path) -> None:
             await api.put("catalog/register", {"Node": name, "Address": "10.0.0.1", "ID": name})
         registry = await api.opened.world.leader()
         registry.catalog.load()  # changes are buffered until it completes
-        await registry.node.kv.write_batch_async(
+        await registry.member.kv.write_batch_async(
             [
                 BatchItem(node_key("gone"), ANY_REVISION, BatchAction.DELETE),
                 BatchItem(node_key("new"), ANY_REVISION, BatchAction.PUT_KEEP, b'{"id":"kept"}'),

@@ -65,7 +65,7 @@ async def serving_dns(
     server = DnsServer(settings, registry.catalog)
     api = SimpleNamespace(parts=Parts(datacenters))
     context: Any = SimpleNamespace(
-        node=registry.node, registry=registry, host="", api=api, metrics=Metrics()
+        member=registry.member, registry=registry, host="", api=api, metrics=Metrics()
     )
     async with serving_names(server, context):
         bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])

@@ -45,8 +45,8 @@ async def prepare(api, role):
     await api.request("POST", "query", {"Name": "web", "Service": {"Service": "web"}})
     member = await getattr(world, role)()
     await asyncio.sleep(0.5)
-    name = member.node.config.name
-    return member.node, api(name), api(min({"a", "b", "c"} - {name}))
+    name = member.member.config.name
+    return member.member, api(name), api(min({"a", "b", "c"} - {name}))
 
 
 async def results(api, paths):

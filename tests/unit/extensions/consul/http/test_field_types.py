@@ -11,7 +11,7 @@ from typing import Any
 from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, SESSIONS, Session
 from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import ConsulClient, serving
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 NODE = {"Node": "n", "Address": "10.0.0.1"}
 UUID = "00000000-0000-4000-8000-000000000001"

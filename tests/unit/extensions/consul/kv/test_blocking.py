@@ -11,7 +11,7 @@ from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends, HttpResponse, http_frontends
 from tests.unit.extensions.consul.api import json_of
 from tests.unit.registry.cluster import lagging
-from tests.unit.store.node.nodes import get, put
+from tests.unit.store.member.nodes import get, put
 
 
 def index_of(response: HttpResponse) -> int:

@@ -19,7 +19,7 @@ from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends, http_frontends
 from tests.support.memory import limit_share
 from tests.unit.extensions.consul.api import json_of
-from tests.unit.store.node.nodes import get, put
+from tests.unit.store.member.nodes import get, put
 
 
 async def read(frontends: Frontends, path: str, **options: Any) -> Any:

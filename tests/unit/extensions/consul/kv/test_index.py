@@ -51,7 +51,7 @@ def test_sorted_keys_match_a_set(count):
 async def test_changes_during_the_load_are_kept(tmp_path):
     rng, keys = random.Random(1), [b"/k/%04d" % each for each in range(3000)]
     async with serving(tmp_path) as api:
-        node = (await api.opened.world.leader()).node
+        node = (await api.opened.world.leader()).member
         await write(node, TxnRequest(success=[put_op(each, bytes(300)) for each in keys]))
         await node.linearize()  # The response to a long write can precede its commit.
         index, writes = KeyIndex(node, b"/k/"), 0
@@ -72,7 +72,7 @@ async def test_too_much_data_is_left_to_the_store(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "INDEX_BYTES_MAX", 2000)
     monkeypatch.setattr(limits, "INDEX_RETRY_S", 0.01)
     async with serving(tmp_path) as api:
-        node = (await api.opened.world.leader()).node
+        node = (await api.opened.world.leader()).member
         index = KeyIndex(node, b"/k/")
         task = asyncio.create_task(index.run())
         await until_async(lambda: index.ready)
@@ -128,7 +128,7 @@ async def test_long_key_lists_count_against_the_read_budget(tmp_path, monkeypatc
 @on_loop
 async def test_a_large_tree_is_read_at_one_revision(tmp_path):
     async with serving(tmp_path) as api:
-        node = (await api.opened.world.leader()).node
+        node = (await api.opened.world.leader()).member
         keys = [b"/consul/kv/%03d" % each for each in range(150)]
         await write(node, TxnRequest(success=[put_op(each, bytes(8000)) for each in keys]))
 
@@ -156,7 +156,7 @@ async def test_a_tree_that_keeps_changing_is_rendered_in_slices(tmp_path, monkey
         return json_body(value, pretty=pretty)
 
     async with serving(tmp_path) as api:
-        node = (await api.opened.world.leader()).node
+        node = (await api.opened.world.leader()).member
         puts = TxnRequest(success=[put_op(b"/consul/kv/%03d" % each, b"") for each in range(30)])
         monkeypatch.setattr(key_index, "json_body", counted)
         monkeypatch.setattr(limits, "PAGE_BYTES", 100)  # two rows

@@ -75,7 +75,7 @@ async def test_a_deposed_leader_does_not_miss_a_lock_delay(tmp_path: Path) -> No
     """The key is absent before and after the lost lock, so no condition on it can fail."""
     async with serving(tmp_path, *MEMBERS) as api:
         world = api.opened.world
-        old, heir = (await world.leader()).node, (await world.follower()).node
+        old, heir = (await world.leader()).member, (await world.follower()).member
         stale, current = api(old.config.name), api(heir.config.name)
         body = {"Behavior": "delete", "LockDelay": "30s"}
         one, two = [json_of(await stale.request("PUT", "session/create", body))["ID"] for _ in "12"]
@@ -101,7 +101,7 @@ async def test_a_read_does_not_share_a_round_that_has_started(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serving(tmp_path) as api:
-        node = (await api.opened.world.leader()).node
+        node = (await api.opened.world.leader()).member
         await put_key(api, "kv/a")
         runtime = runtime_of(node)
         rounds, attempts = runtime.core.rounds, []

@@ -96,7 +96,7 @@ async def test_locks_that_were_granted_without_the_feature_keep_their_delays(tmp
 async def test_lagging_member_neither_misses_nor_repeats_a_delay(tmp_path, monkeypatch):
     async with serving(tmp_path, "a", "b") as api:
         leader, follower = await api.opened.world.leader(), await api.opened.world.follower()
-        ahead, behind = api(leader.node.config.name), api(follower.node.config.name)
+        ahead, behind = api(leader.member.config.name), api(follower.member.config.name)
         fields = {"LockDelay": "2s", "Behavior": "delete"}
         first, second, waiter = [await session(ahead, **fields) for _ in range(3)]
         assert await acquire(ahead, "over", first)
@@ -106,8 +106,8 @@ async def test_lagging_member_neither_misses_nor_repeats_a_delay(tmp_path, monke
         assert await acquire(behind, "over", waiter)
 
         # The lock is taken and lost while another acquisition is on its way to the leader.
-        held, write = [], follower.node.write
-        monkeypatch.setattr(follower.node, "write", lambda *request: held.append(request))
+        held, write = [], follower.member.write
+        monkeypatch.setattr(follower.member, "write", lambda *request: held.append(request))
         slow = asyncio.create_task(acquire(behind, "raced", waiter))
         await until_async(lambda: held)
         monkeypatch.undo()

@@ -35,15 +35,15 @@ from kvstore.extensions.consul.storage import read_ranges, write
 from kvstore.frontends.grpc.keys import put_op
 from kvstore.model.instances import Instance, encode
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
-from kvstore.store.node.node import Node
+from kvstore.store.member.member import Member
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontend_users import Users
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
 
 
-def node_of(api: ConsulClient) -> Node:
-    return api.opened.world.registries["a"].node
+def node_of(api: ConsulClient) -> Member:
+    return api.opened.world.registries["a"].member
 
 
 async def save(api: ConsulClient) -> bytes:
@@ -256,7 +256,7 @@ async def test_repeating_a_failed_restore_completes_it(
         await api.put("kv/obsolete", b"x")
         before = node_of(api).revision
 
-        async def fail_second(node: Node, request: TxnRequest) -> int:
+        async def fail_second(node: Member, request: TxnRequest) -> int:
             if node.revision > before:
                 assert (await api.rejected("snapshot", method="GET"))[0] == 429
                 raise TIMEOUT

@@ -30,7 +30,7 @@ async def test_token_is_replaced_when_a_member_loses_it(
         endpoints = []
         for name, registry in cluster.registries.items():
             logins = LoginConfig(bcrypt_cost=4)
-            apis[name] = build_api(registry.node, registry.service, logins)
+            apis[name] = build_api(registry.member, registry.service, logins)
             front = transport(apis[name].table)
             endpoints += await front.listen("127.0.0.1:0")
             await front.start()

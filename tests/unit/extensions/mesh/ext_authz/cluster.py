@@ -81,7 +81,7 @@ class QuotaCluster:
         self.apis: dict[str, GrpcApi] = {}
         self.services: dict[str, QuotaService] = {}
         for name, registry in members.registries.items():
-            api = self.apis[name] = build_api(registry.node, registry.service, logins)
+            api = self.apis[name] = build_api(registry.member, registry.service, logins)
             self.services[name] = QuotaService(registry.service, api)
             self.services[name].register()
 
@@ -106,7 +106,7 @@ class QuotaCluster:
 
     def leader(self) -> str:
         """Returns the leader's name."""
-        return next(name for name, it in self.world.registries.items() if it.node.is_leader)
+        return next(name for name, it in self.world.registries.items() if it.member.is_leader)
 
 
 @asynccontextmanager

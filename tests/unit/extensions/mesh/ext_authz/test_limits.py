@@ -188,7 +188,7 @@ async def test_denial_names_the_exceeded_limit(tmp_path: Path) -> None:
     """This holds even if another limit resets at the same time."""
     async with quota_cluster(tmp_path) as cluster:
         key = await cluster.key("alice", per_second=1, per_minute=2)
-        node = cluster.world.registries["a"].node
+        node = cluster.world.registries["a"].member
         minute_ms = node.wall_ms() // 60_000 * 60_000 + 60_000
         data = []
         for second in (58, 59):
@@ -237,15 +237,15 @@ async def test_leader_failover_and_loss_of_quorum(
         lost = cluster.leader()
         left, last = (name for name in "abc" if name != lost)
         assert [(await cluster.check(lost, key)).status for _ in range(5)] == [200] * 5
-        await cluster.world.registries[lost].node.stop()
+        await cluster.world.registries[lost].member.stop()
         # Requests wait for a new leader.
         codes = [(await cluster.check(left, key)).status for _ in range(5)]
         assert codes == [200, 200, 200, 429, 429]
 
         # Without a leader, the local allowance is still used. After that, the gateway decides.
         assert (await cluster.check(left, big)).status == 200
-        await cluster.world.registries[last].node.stop()
-        node = cluster.world.registries[left].node
+        await cluster.world.registries[last].member.stop()
+        node = cluster.world.registries[left].member
         await until_async(lambda: not node.leader_id)
         assert (await cluster.check(left, big)).status == 200
         cluster.services[left]._components.authorizer.accounts["bob"].allowance.calls = 0  # type: ignore[union-attr]
@@ -293,7 +293,7 @@ async def test_canceled_usage_query_does_not_double_count(tmp_path: Path) -> Non
     async with quota_cluster(tmp_path) as cluster:
         key = await cluster.key("alice")
         assert (await cluster.check("a", key)).status == 200
-        node = cluster.world.registries["a"].node
+        node = cluster.world.registries["a"].member
         submit, is_written = node.kv.write_batch_async, asyncio.Event()
 
         async def slowly(*arguments: Any, **more: Any) -> Any:
@@ -323,7 +323,7 @@ async def test_usage_write_that_fails_after_its_query_was_canceled_logs_no_error
             await asyncio.sleep(1)
             raise EtcdError(Code.UNAVAILABLE, "no leader")
 
-        cluster.world.registries["a"].node.kv.write_batch_async = fail_later  # type: ignore[method-assign]
+        cluster.world.registries["a"].member.kv.write_batch_async = fail_later  # type: ignore[method-assign]
         query = asyncio.ensure_future(cluster.admin("GetUsage"))
         await is_writing.wait()
         query.cancel()
@@ -455,7 +455,7 @@ async def test_client_can_be_renamed_with_its_keys(tmp_path: Path) -> None:
 async def test_new_client_is_not_charged_for_a_predecessor_of_the_same_name(tmp_path: Path) -> None:
     async with quota_cluster(tmp_path) as cluster:
         key = await cluster.key("alice", per_day=1)
-        node = cluster.world.registries["a"].node
+        node = cluster.world.registries["a"].member
         submit, is_revoked = node.kv.write_batch_async, asyncio.Event()
 
         async def later(*arguments: Any, **more: Any) -> Any:

@@ -56,7 +56,7 @@ class Member:
     """A single-member cluster with helpers to call it."""
 
     def __init__(self, keys: Path | None, node: LocalNode | None = None, **config: Any) -> None:
-        self.node: Any = node or LocalNode()
+        self.member: Any = node or LocalNode()
         self.keys = keys
         self.vault = None if keys is None else SecretCipher(str(keys))
         self.config = IdentityConfig(**config)
@@ -64,7 +64,7 @@ class Member:
     async def open(self) -> Member:
         if self.vault is not None:
             await self.vault.open()
-        self.table = build_api(self.node, vault=self.vault, identity_config=self.config).table
+        self.table = build_api(self.member, vault=self.vault, identity_config=self.config).table
         return self
 
     async def call(self, path: str, request: Any, answer: Any, peer: str, user: str | None) -> Any:
@@ -106,7 +106,7 @@ class Member:
         """Applies a change to users or roles, which must succeed."""
         outcome: list[Any] = []
         payload = change_payload(change, request.SerializeToString())
-        self.node.write(CommandKind.AUTH_CHANGE, payload, lambda _, error: outcome.append(error))
+        self.member.write(CommandKind.AUTH_CHANGE, payload, lambda _, error: outcome.append(error))
         assert outcome == [None]
 
 
@@ -160,7 +160,7 @@ async def test_without_auth_only_local_callers_get_certificates(keys: Path) -> N
 @on_loop
 async def test_identity_requires_write_permission_on_the_service(keys: Path) -> None:
     member = await Member(keys).open()
-    await member.node.users._allow("auth")
+    await member.member.users._allow("auth")
     order = {"key": b"/kvstore/services/shop/order/", "range_end": b"/kvstore/services/shop/order0"}
     one = {"key": b"/kvstore/services/shop/order/1"}
     for user, perm in (("root", None), ("order", order), ("reader", order), ("one", one)):
@@ -201,21 +201,21 @@ async def test_errors_name_the_missing_or_invalid_setting(keys: Path, tmp_path: 
         error = await error_of(wrong)
         assert (error.code, details in error.message) == (Code.INVALID_ARGUMENT, True), error
     await member.sign()
-    other = await Member(keys, member.node, domain="b.example").open()
+    other = await Member(keys, member.member, domain="b.example").open()
     error = await error_of(other.sign())
     assert "--mesh-domain=b.example, but the cluster's trust domain is cluster" in error.message
     await other.rotate()
     assert (await other.sign()).identity == "spiffe://b.example/ns/shop/sa/order"
 
     strange = write_keys(tmp_path / "strange.keys", 1)
-    error = await error_of((await Member(strange, member.node).open()).sign())
+    error = await error_of((await Member(strange, member.member).open()).sign())
     assert "cannot decrypt the mesh CA: encryption key" in error.message
 
 
 @on_loop
 async def test_members_agree_on_the_first_ca(keys: Path) -> None:
     members = [await Member(keys).open()]
-    members += [await Member(keys, members[0].node).open() for _ in range(3)]
+    members += [await Member(keys, members[0].member).open() for _ in range(3)]
     signed = await asyncio.gather(*(each.sign() for each in members for _ in range(3)))
     assert len({each.signer for each in signed}) == 1
 
@@ -226,14 +226,14 @@ async def test_old_ca_stays_trusted_during_rotation_overlap(keys: Path) -> None:
     member = await Member(keys).open()
     first = await member.sign()
     await member.rotate()
-    member.node.later_s = DAY_S - 60
+    member.member.later_s = DAY_S - 60
     last_of_old = await member.sign()
     assert last_of_old.signer == first.signer
-    member.node.later_s = DAY_S + 60
+    member.member.later_s = DAY_S + 60
     of_new = await member.sign()
     assert of_new.signer != first.signer
     assert of_new.authorities == last_of_old.authorities != first.authorities
-    member.node.later_s = 2 * DAY_S + 60
+    member.member.later_s = 2 * DAY_S + 60
     assert (await member.authorities()).signer == of_new.signer
     assert (await member.sign()).authorities != of_new.authorities
 
@@ -290,7 +290,7 @@ async def test_issuance_is_logged_with_a_rate_limit(
     member = await Member(keys).open()
     for _ in range(3):
         signed = await member.sign()
-    member.node.later_s += 2
+    member.member.later_s += 2
     await member.sign("cart")
     lines = [
         each
@@ -310,7 +310,7 @@ async def test_issuance_is_logged_with_a_rate_limit(
     await member.call("/etcdserverpb.Maintenance/Alarm", full, rpc_pb2.AlarmResponse, HERE, None)
     assert (await member.sign()).certificates
     assert json.loads((await member.value(b"/kvstore/identity/issued/shop/order"))[0]) == details
-    member.node.later_s += 3_650 * DAY_S - 20 * DAY_S
+    member.member.later_s += 3_650 * DAY_S - 20 * DAY_S
     await member.sign()
     assert "run `kvstore mesh ca rotate` before" in caplog.text
 
@@ -320,7 +320,7 @@ async def test_issuance_is_logged_with_a_rate_limit(
 async def test_one_wrong_clock_does_not_misdate_a_certificate(keys: Path, ahead_s: int) -> None:
     member = await Member(keys).open()
     expected = (await member.sign()).certificates
-    node, now_ms = member.node, member.node.wall_ms()
+    node, now_ms = member.member, member.member.wall_ms()
     node.cluster.connected_members, node.later_s = [2, 3], ahead_s
     node.peer_rpc = SimpleNamespace(call=AsyncMock(return_value=now_ms))
     right, signed = (

@@ -17,7 +17,7 @@ from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 from tests.support.event_loops import on_loop
 from tests.unit.extensions.mesh.builders import document, route
 from tests.unit.registry.cluster import registry_cluster
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 
 @on_loop
@@ -31,8 +31,8 @@ async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None
         assert await source.snapshot() is await source.snapshot()
         for number in range(5):
             each = document("vs", route("timeout: 1s"), f"v{number}")
-            revision = await put(registry.node, each.key, encode(each))
-        await put(registry.node, b"/kvstore/services/default/payment/one", b"{}")
+            revision = await put(registry.member, each.key, encode(each))
+        await put(registry.member, b"/kvstore/services/default/payment/one", b"{}")
         first, second = await asyncio.gather(source.snapshot(), source.snapshot())
         assert first is second
         assert first.revision == revision == revisions[-1]
@@ -43,7 +43,7 @@ async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None
             "v3",
             "v4",
         ]
-        await registry.node.kv.write_batch_async(
+        await registry.member.kv.write_batch_async(
             [BatchItem(each.key, ANY_REVISION, BatchAction.DELETE)]
         )
         assert len((await source.snapshot()).policies.resources) == 4
@@ -60,7 +60,7 @@ async def test_large_configuration_is_linked_in_a_thread(tmp_path: Path) -> None
         registry = await cluster.leader()
         count = mesh_config._LINK_INLINE_MAX + 1
         for number in range(count):
-            await put(registry.node, b"/kvstore/mesh/virtualservice/shop/v%d" % number, b"{}")
+            await put(registry.member, b"/kvstore/mesh/virtualservice/shop/v%d" % number, b"{}")
         snapshot = await MeshConfigSource(registry.catalog).snapshot()
         assert len(snapshot.problems) == count
 
@@ -70,7 +70,7 @@ async def test_host_names_use_the_cluster_domain(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         rule = document("dr", "host: payment.shop.svc.b.example")
-        await put(registry.node, rule.key, encode(rule))
+        await put(registry.member, rule.key, encode(rule))
         for domain, found in (
             ("b.example", ServiceName("shop", "payment")),
             ("cluster.local", None),

@@ -17,10 +17,10 @@ from kvstore.extensions.mesh.quotas.records import DAY_MS
 from kvstore.extensions.mesh.quotas.usage import day_of
 from kvstore.extensions.mesh.services.identity import ISSUED_PREFIX
 from kvstore.extensions.mesh.services.retention import delete_old_records
-from kvstore.store.node.maintenance import cleanup
+from kvstore.store.member.maintenance import cleanup
 from tests.support.event_loops import on_loop
 from tests.unit.registry.cluster import registry_cluster
-from tests.unit.store.node.nodes import get, put
+from tests.unit.store.member.nodes import get, put
 
 NOW_MS = 1_767_268_800_000
 
@@ -48,8 +48,10 @@ async def issued(node, name, days_ago):
 @on_loop
 async def test_records_expire_by_the_earliest_clock(tmp_path):
     async with registry_cluster(tmp_path, "a", "b") as cluster, AsyncExitStack() as stack:
-        node = (await cluster.leader()).node
-        (follower,) = (each.node for each in cluster.registries.values() if each.node is not node)
+        node = (await cluster.leader()).member
+        (follower,) = (
+            each.member for each in cluster.registries.values() if each.member is not node
+        )
         node.wall_ms, follower.wall_ms = lambda: NOW_MS + 1000 * DAY_MS, lambda: NOW_MS
         for days_ago in (-1, 0, 90, 91, 400):
             await put(node, usage(days_ago), b"{}")
@@ -80,7 +82,7 @@ async def test_records_expire_by_the_earliest_clock(tmp_path):
 async def test_usage_has_a_size_limit(tmp_path, quota_bytes, percent, days):
     settings = {"quota_bytes": quota_bytes, "auto_compaction_quota_percent": percent}
     async with registry_cluster(tmp_path, "a", **settings) as cluster:
-        node = (await cluster.leader()).node
+        node = (await cluster.leader()).member
         node.wall_ms = lambda: NOW_MS
         for days_ago in range(12):
             await put(node, usage(days_ago), bytes(100_000))
@@ -95,7 +97,7 @@ async def test_usage_has_a_size_limit(tmp_path, quota_bytes, percent, days):
 @on_loop
 async def test_a_record_that_is_renewed_during_the_cleanup_stays(tmp_path):
     async with registry_cluster(tmp_path, "a") as cluster:
-        node = (await cluster.leader()).node
+        node = (await cluster.leader()).member
         node.wall_ms, write = lambda: NOW_MS, node.kv.write_batch_async
         await issued(node, b"web", 400)
 
@@ -113,7 +115,7 @@ async def test_a_record_that_is_renewed_during_the_cleanup_stays(tmp_path):
 async def test_a_failed_cleanup_is_retried(tmp_path, caplog):
     work = AsyncMock(side_effect=[TIMEOUT, KeyError("bug"), None])
     async with registry_cluster(tmp_path, "a") as cluster:
-        async with cleanup.cleaning_up((await cluster.leader()).node, work):
+        async with cleanup.cleaning_up((await cluster.leader()).member, work):
             await asyncio.sleep(3.5)
         await asyncio.sleep(1)
     assert work.await_count == 3

@@ -21,7 +21,7 @@ from tests.support import token_kinds
 from tests.support.in_process.apis import build_api
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 __all__ = ("Client", "Served", "register", "served")
 
@@ -92,7 +92,7 @@ class Served:
 
     def __init__(self, registry: Registry, api: GrpcApi) -> None:
         self.registry = registry
-        self.node = registry.node
+        self.member = registry.member
         self.api = api
         self.channel: Any = None
         self.discovery = DiscoveryService(registry.service, api)
@@ -102,7 +102,7 @@ class Served:
 async def served(directory: Path) -> AsyncIterator[Served]:
     async with registry_cluster(directory, "a") as made:
         registry = made.registries["a"]
-        api = build_api(registry.node, registry.service, token_kinds.logins())
+        api = build_api(registry.member, registry.service, token_kinds.logins())
         member = Served(registry, api)
         member.discovery.register()
         front = transport(api.table)
@@ -120,4 +120,4 @@ async def register(served: Served, service: str, number: int = 1, **fields: Any)
     """Registers an instance of a service in the namespace `shop`."""
     value = {"address": f"10.0.0.{number}", "port": 8080, "status": "UP", **fields}
     key = f"/kvstore/services/shop/{service}/{number}".encode()
-    return await put(served.node, key, json.dumps(value).encode())
+    return await put(served.member, key, json.dumps(value).encode())

@@ -26,7 +26,7 @@ from tests.support.mesh.endpoint_slices import endpoint_slice, service
 from tests.support.mesh.gateway_api import gateway, listener, path, route, rule
 from tests.support.mesh.gateways import gateway_metadata
 from tests.unit.extensions.mesh.xds.client import Client, Served, register, served
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 GATEWAY = client_of_node("shop/gateway/1", {"kvstore": gateway_metadata("0.0.0.0:8080")})
 TABLE = "edge|9000"
@@ -35,7 +35,7 @@ WEB = "outbound|8080||web.shop.svc.cluster.local"
 
 async def apply(member: Served, *manifests: dict[str, Any]) -> None:
     for each in read(yaml.dump_all(manifests), "f.yaml").resources:
-        await put(member.node, each.key, encode(each))
+        await put(member.member, each.key, encode(each))
 
 
 async def delete(member: Served, key: str) -> None:

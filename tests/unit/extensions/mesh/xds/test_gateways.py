@@ -16,7 +16,7 @@ from tests.support.event_loops import in_real_time
 from tests.support.mesh.gateways import gateway_metadata
 from tests.unit.extensions.mesh.xds.client import Client, Served, register, served
 from tests.unit.frontends.grpc.test_registry_users import two_services
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 NODE = "shop/gateway/1"
 TABLE = "edge|8080"
@@ -35,7 +35,7 @@ async def apply(member: Served, kind: str, name: str, spec: Any) -> None:
     version = "networking.istio.io/v1"
     document = {"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec}
     key = f"/kvstore/mesh/{kind.lower()}/shop/{name}".encode()
-    await put(member.node, key, json.dumps(document).encode())
+    await put(member.member, key, json.dumps(document).encode())
 
 
 def names(response: Any) -> list[str]:

@@ -24,7 +24,7 @@ from tests.support.event_loops import in_real_time
 from tests.support.time_limits import until_async
 from tests.unit.extensions.mesh.xds.client import Client, register, served
 from tests.unit.frontends.grpc.test_registry_users import Caller, two_services
-from tests.unit.store.node.nodes import put
+from tests.unit.store.member.nodes import put
 
 NODE = "shop/order/1"
 CALLS = {"payment": "127.0.0.1:8080"}
@@ -58,7 +58,7 @@ async def test_nack_is_reported_with_its_source_resources(tmp_path: Path) -> Non
             "spec": {"host": "payment", "trafficPolicy": {"loadBalancer": {"simple": "RANDOM"}}},
         }
         key = b"/kvstore/mesh/destinationrule/shop/slow"
-        await put(member.node, key, json.dumps(resource).encode())
+        await put(member.member, key, json.dumps(resource).encode())
         refused = await client.receive()
         assert [each.name for each in refused.resources] == [CLUSTER]
         await client.send("Cluster", response_nonce=refused.nonce, error=f"{CLUSTER}: no dice")
@@ -74,7 +74,7 @@ async def test_nack_is_reported_with_its_source_resources(tmp_path: Path) -> Non
 
         await until_async(lambda: _refused(member))
         proxy = await about("payment")
-        assert (proxy.name, proxy.agent, proxy.revision) == (NODE, "envoy", member.node.revision)
+        assert (proxy.name, proxy.agent, proxy.revision) == (NODE, "envoy", member.member.revision)
         (blamed,) = proxy.refused
         assert blamed == ("cluster", CLUSTER, f"{CLUSTER}: no dice", ("DestinationRule shop/slow",))
         assert {(each.kind, each.is_newest) for each in proxy.resources} == {
@@ -141,7 +141,7 @@ async def test_drain_does_not_wait_for_unaffected_clients(tmp_path: Path) -> Non
             },
         }
         key = b"/kvstore/mesh/destinationrule/shop/payment"
-        await put(member.node, key, json.dumps(resource).encode())
+        await put(member.member, key, json.dumps(resource).encode())
         client = Client(member.channel)
         subset = CLUSTER.replace("||", "|v2|")
         await client.send("ClusterLoadAssignment", subset, node=NODE)
@@ -170,7 +170,7 @@ async def test_endpoint_updates_are_coalesced_until_acked(tmp_path: Path, instan
                 for number in range(instances)
             )
         )
-        await member.node.linearize()  # a put can be acknowledged before it is applied
+        await member.member.linearize()  # a put can be acknowledged before it is applied
         client = await connected(member.channel)
         await until_async(lambda: followers(member)[0].has_acked(0))
         await register(member, "payment", 1_000, address="10.2.0.1")
@@ -201,7 +201,7 @@ async def test_client_remains_a_subscriber_while_its_entry_is_replaced(tmp_path:
         }
         with patch.object(discovery.cache, "work", return_value=True):
             key = b"/kvstore/mesh/destinationrule/shop/cart"
-            await put(member.node, key, json.dumps(resource).encode())
+            await put(member.member, key, json.dumps(resource).encode())
             about = ServiceName("shop", "payment")
             kinds = {ResourceType.ENDPOINTS}
             await until_async(
@@ -243,7 +243,7 @@ async def test_caller_specific_rule_updates_only_those_callers(tmp_path: Path) -
                 },
             }
             key = b"/kvstore/mesh/virtualservice/shop/payment"
-            await put(member.node, key, json.dumps(resource).encode())
+            await put(member.member, key, json.dumps(resource).encode())
             # The first HTTP route also closes the port's TCP fallback. The listener follows the
             # routes if it is rebuilt in a later time slice.
             kinds = [ResourceType.ROUTES, *[ResourceType.LISTENER] * (seconds == 1)]
@@ -342,7 +342,7 @@ async def test_proxy_route_table_lists_only_readable_services(tmp_path: Path) ->
             "spec": {"hosts": ["payment"], "http": [{"directResponse": {"status": 418}}]},
         }
         key = b"/kvstore/mesh/virtualservice/shop/payment"
-        await put(member.node, key, json.dumps(resource).encode())
+        await put(member.member, key, json.dumps(resource).encode())
         callers = await two_services(member.channel)
         client = Client(member.channel, token=callers["search"].metadata[0][1])
         await client.send("RouteConfiguration", "proxy", node="default/search/1")

@@ -18,7 +18,7 @@ from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.registry import Registry
-from kvstore.store.node.users import MEMBER, AuthChange
+from kvstore.store.member.users import MEMBER, AuthChange
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.znodes import (
     PUBLISHED_ACL,
@@ -47,12 +47,16 @@ class Member:
     """A member with a tree, on which a test can start and stop the bridge."""
 
     def __init__(self, registry: Registry) -> None:
-        self.node, self.catalog, self.service = registry.node, registry.catalog, registry.service
-        self.tree = Tree(self.node, PREFIX)
+        self.member, self.catalog, self.service = (
+            registry.member,
+            registry.catalog,
+            registry.service,
+        )
+        self.tree = Tree(self.member, PREFIX)
         self._sentinels = 0
 
     def bridge(self) -> Any:
-        return Bridge(self.node, self.catalog, self.tree, "/services").running()
+        return Bridge(self.member, self.catalog, self.tree, "/services").running()
 
     async def write(self, *operations: Operation) -> None:
         assert (await self.tree.write(operations, SESSION)).code == Code.OK
@@ -105,7 +109,7 @@ async def members(directory: Path, *names: str) -> AsyncIterator[list[Member]]:
             stack.push_async_callback(member.tree.stop)
         await found[0].tree.ready()
         payload = open_session_payload(PREFIX, SESSION, 600_000, 600, b"")
-        await leader.node.write_async(CommandKind.ZNODES, payload, MEMBER)
+        await leader.member.write_async(CommandKind.ZNODES, payload, MEMBER)
         yield found
 
 
@@ -231,18 +235,20 @@ async def test_bridge_has_only_the_permissions_of_the_tree_users(tmp_path: Path)
         async def grant(prefix: bytes) -> None:
             perm = {"key": prefix, "range_end": prefix[:-1] + b"0", "permType": "READWRITE"}
             await change(
-                member.node, AuthChange.ROLE_GRANT_PERMISSION, MEMBER, name="app", perm=perm
+                member.member, AuthChange.ROLE_GRANT_PERMISSION, MEMBER, name="app", perm=perm
             )
 
         await member.register(payment(1))
         await member.has_nodes("payment-1")
         for name in ("root", "app"):
-            await change(member.node, AuthChange.USER_ADD, name=name, options={"no_password": True})
-            await change(member.node, AuthChange.ROLE_ADD, name=name)
-            await change(member.node, AuthChange.USER_GRANT_ROLE, user=name, role=name)
+            await change(
+                member.member, AuthChange.USER_ADD, name=name, options={"no_password": True}
+            )
+            await change(member.member, AuthChange.ROLE_ADD, name=name)
+            await change(member.member, AuthChange.USER_GRANT_ROLE, user=name, role=name)
         await grant(PREFIX)
         await grant(b"/kvstore/services/default/sentinel/")
-        await member.node.users.change(AuthChange.ENABLE, b"", None)
+        await member.member.users.change(AuthChange.ENABLE, b"", None)
         await member.has_nodes()
         await member.create(f"{BASE}/p1", curator())
         await member.settle()

@@ -10,9 +10,9 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from kvstore.store.node.config import NodeConfig
-from kvstore.store.node.data.directory import MemberFiles
-from kvstore.store.node.host import OsHost
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.data.member_files import MemberFiles
+from kvstore.store.member.host import OsHost
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import IncompatibleEngineError, StoreCorruptError
 from kvstore.store.storage.layout import Layout
@@ -75,7 +75,7 @@ def test_start_without_required_engine_fails_and_changes_nothing(
     layout.lock().release()
     before = files_of(tmp_path)
     monkeypatch.delitem(lmdb_engine._INSTALLED, FORMATS[major])
-    config = NodeConfig(
+    config = MemberConfig(
         name="m",
         data_dir=layout.data_dir,
         listen_peer_urls=(),

@@ -1,0 +1,467 @@
+"""`Member.kv`: reads of the state, batches of writes, and subscriptions to changes.
+
+Linearizable reads are retried after a leader change, except those of etcd's Range and Txn, which
+fail as they do in etcd. Writes and renewals need no retry here: `proposals` proposes lost entries
+again, and `leases.calls` forwards renewals to the new leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
+from typing import Any
+
+from kvstore import errors
+from kvstore.base.memory import MEMORY, SMALL_BYTES, Reservation
+from kvstore.base.protobuf_wire import int_field
+from kvstore.base.result_meter import ResultMeter, has_task_reservation
+from kvstore.errors import Code, EtcdError, detach
+from kvstore.pb import rpc_pb2
+from kvstore.store.member.callbacks import Done, awaited, converted
+from kvstore.store.member.limits import (
+    FIRST_STREAM_CHUNK_KEYS,
+    LARGE_RESPONSE_BYTES,
+    MAX_STREAM_CHUNK_KEYS,
+)
+from kvstore.store.member.reads.metered_read import MeteredRead, read_metered
+from kvstore.store.member.reads.read_jobs import Caller, Read, Reading
+from kvstore.store.member.results import BatchResult, ReadResult, decode_batch_result
+from kvstore.store.member.roles import StateReader, WritingMember
+from kvstore.store.member.runtime import MemberRuntime
+from kvstore.store.member.users import Users, is_denied
+from kvstore.store.statemachine import MEMBER, Change, Job, Principal, StateView
+from kvstore.store.statemachine.batch import largest, with_final_ttls
+from kvstore.store.statemachine.command import BatchItem, CommandKind, batch_payload
+from kvstore.store.statemachine.limits import SLICE_BYTES
+from kvstore.store.statemachine.quota import batch_cost
+from kvstore.store.statemachine.reads.ranges import RangeResult
+
+_Page = tuple[int, RangeResult]
+"""The result of a range read, after the store's revision."""
+_DECODED_COPIES = 3
+"""The memory of a result that the member joins and decodes, as a multiple of its size."""
+
+
+class KeyValues:
+    """The keys of a running member."""
+
+    def __init__(
+        self,
+        member: WritingMember,
+        runtime: MemberRuntime,
+        users: Users,
+        over_quota: Callable[[int], bool],
+    ) -> None:
+        self._member, self._users, self._over_quota = member, users, over_quota
+        self._core, self._loop, self._disk = runtime.core, runtime.loop, runtime.disk_monitor
+        self._timeout_s = runtime.timing.request_s
+        self._worker = runtime.response_worker
+        self.start_revision = member.revision
+        """The revision of the data directory at startup."""
+        self.watches = runtime.core.hub
+        self.peek = runtime.core.peek
+        self.range_chunks = partial(range_chunks, self)
+
+    @property
+    def paused(self) -> bool:
+        """Whether reads wait, because the store is being replaced."""
+        return self._core.jobs.paused
+
+    def subscribe(
+        self,
+        callback: Callable[[Sequence[Change] | None], None],
+        *prefixes: bytes,
+        is_watched: Callable[[], bool] = lambda: True,
+    ) -> Callable[[], None]:
+        """Passes the changes under `prefixes`, or all changes, to `callback`. Returns a function
+        that ends the subscription.
+
+        The contract of `Overlay.changed` applies. While `is_watched`, the subscription counts as a
+        watcher, so a follower applies entries without delay. With `prefixes`, `callback` also
+        receives None for more than OBSERVED_CHANGES_MAX changes.
+        """
+        observers = self._core.applier.observers
+        observers.append(subscription := (callback, prefixes, is_watched))
+        return partial(observers.remove, subscription)
+
+    def read[T](
+        self,
+        start: Reading[T],
+        done: Done[T],
+        *,
+        linearizable: bool,
+        caller: Caller | None = None,
+        short: bool = False,
+        retry: bool = True,
+    ) -> None:
+        """Runs an arbitrary read job on a view. See `Read` for `caller` and `short`. Without
+        `retry`, a leader change fails the read."""
+        if linearizable and retry:
+            send = partial(
+                self.read, start, linearizable=True, caller=caller, short=short, retry=False
+            )
+            ElectionRetry(send, done, self._timeout_s).start()
+            return
+        if linearizable and self._disk.fenced:
+            done(None, self._disk.problem)
+            return
+        read = Read(start, done, caller, short)
+        if not linearizable and caller is not None and self._member.machine.auth.enabled:
+            read = Read(start, partial(self._retry_denied, read), caller, short)
+        self._queue_read(read, linearizable)
+
+    def confirm(self, ready: Callable[[EtcdError | None], None]) -> None:
+        """Like `Member.linearize`, but calls `ready` with None or the error. A leader change fails
+        it."""
+        if self._disk.fenced:
+            ready(self._disk.problem)
+        else:
+            self._core.confirm(ready)
+            self._loop.wake()
+
+    def _queue_read(self, read: Read, linearizable: bool) -> None:
+        self._core.read(read, linearizable=linearizable)
+        self._loop.wake()
+
+    def _retry_denied(self, read: Read, result: object, error: EtcdError | None) -> None:
+        """Completes a local read, or runs it again after catching up if it was denied."""
+        if error is None or not is_denied(error) or not self._member.leader_id:
+            read.done(result, error)
+        else:
+            self._users.next_round().add_done_callback(lambda _round: self._queue_read(read, False))
+
+    async def read_async[T](
+        self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None
+    ) -> T:
+        """Like `read`, but returns the result or raises the error."""
+        return await awaited(
+            lambda done: self.read(start, done, linearizable=linearizable, caller=caller)
+        )
+
+    def _read_metered[T](
+        self,
+        start: Reading[T],
+        done: Done[T],
+        meter: ResultMeter,
+        *,
+        linearizable: bool,
+        caller: Caller | None,
+        short: bool = False,
+        retry: bool = True,
+    ) -> None:
+        """Like `read`, on a view that reports to `meter`. See `MeteredRead`."""
+        send = partial(
+            self.read,
+            lambda view: start(view.metered(meter)),
+            caller=caller,
+            short=short,
+            retry=retry,
+        )
+        read = MeteredRead(meter, partial(send, linearizable=False), done)
+        send(read.finished, linearizable=linearizable)
+
+    def read_txn(
+        self,
+        request: rpc_pb2.TxnRequest,
+        serializable: bool,
+        done: Done[ReadResult],
+        caller: Caller | None = None,
+    ) -> None:
+        """Runs a read-only transaction. Its memory is reserved until `done` has returned."""
+
+        def job(view: StateView) -> Job[ReadResult]:
+            if caller is not None and view.auth.enabled:
+                yield from view.permit_txn(caller.principal, request)
+            body = yield from view.read_txn(request)
+            return ReadResult(view.revision, body)
+
+        if caller is None and has_task_reservation():  # which covers this read
+            self.read(job, done, linearizable=not serializable)
+            return
+        meter = _new_meter(caller, copies=2)  # the results of the operations are joined
+        self._read_metered(
+            job,
+            partial(_deliver, meter, done),
+            meter,
+            linearizable=not serializable,
+            caller=caller,
+            retry=caller is None,
+        )
+
+    def range(
+        self, request: rpc_pb2.RangeRequest, done: Done[ReadResult], caller: Caller | None = None
+    ) -> None:
+        """Reads a range. The read is linearizable unless `request.serializable` is set.
+
+        Without a caller, the member reads for itself, which is not charged to its clients' account.
+        """
+        deliver: Done[_Page] = converted(lambda page: ReadResult(page[0], page[1].body), done)
+        linearizable, short = not request.serializable, not request.range_end
+        if caller is None:
+            start = partial(_read_range, request, None, 0)
+            self.read(start, deliver, linearizable=linearizable, short=short)
+            return
+        meter = _new_meter(caller, _DECODED_COPIES)
+        self._read_metered(
+            partial(_read_range, request, caller, 0),
+            partial(_deliver, meter, deliver),
+            meter,
+            linearizable=linearizable,
+            caller=caller,
+            short=short,
+        )
+
+    def range_response(
+        self, request: rpc_pb2.RangeRequest, done: Done[bytes], caller: Caller | None = None
+    ) -> None:
+        """Like `range`, but passes the encoded RangeResponse with its header to `done`."""
+        if request.range_end:
+            self._metered_response(request, done, caller, not request.serializable)
+            return
+
+        # Most single keys are small, and are read without the cost of a meter.
+        def assemble(page: _Page | None, error: EtcdError | None) -> None:
+            if page is None:
+                done(None, error)
+                return
+            response = b"".join((self._member.header(page[0]), *page[1].chunks))
+            if len(response) <= SMALL_BYTES or MEMORY.responses.admits(0, len(response)):
+                done(response, None)
+            else:
+                self._metered_response(request, done, caller, False)
+
+        self.read(
+            partial(_read_range, request, caller, 0),
+            assemble,
+            linearizable=not request.serializable,
+            caller=caller,
+            short=True,
+            retry=False,
+        )
+
+    def _metered_response(
+        self,
+        request: rpc_pb2.RangeRequest,
+        done: Done[bytes],
+        caller: Caller | None,
+        linearizable: bool,
+    ) -> None:
+        meter = _new_meter(caller)
+        deliver = partial(_deliver, meter, done)
+
+        def assemble(page: _Page | None, error: EtcdError | None) -> None:
+            if page is None:
+                deliver(None, error)
+                return
+            revision, result = page
+            parts = result.chunks
+            if sum(map(len, parts)) < LARGE_RESPONSE_BYTES:
+                deliver(b"".join((self._member.header(revision), *parts)), None)
+            else:
+                parts.insert(0, self._member.header(revision))
+                self._join_in_thread(parts, deliver)
+
+        self._read_metered(
+            partial(_read_range, request, caller, 0),
+            assemble,
+            meter,
+            linearizable=linearizable,
+            caller=caller,
+            retry=False,
+        )
+
+    def _join_in_thread(self, parts: list[bytes], done: Done[bytes]) -> None:
+        """Joins a large response, which at 200 MB would block the event loop for 0.1 s.
+
+        The worker frees the parts, so only one response at a time is in memory twice.
+        """
+
+        def join() -> bytes:
+            response = b"".join(parts)
+            parts.clear()
+            return response
+
+        def joined(response: Any, failure: BaseException | None) -> None:
+            if failure is None:
+                done(response, None)
+            else:  # The only possible failure is running out of memory.
+                done(None, EtcdError(Code.RESOURCE_EXHAUSTED, f"etcdserver: {failure!r}"))
+
+        self._worker.submit(join, joined)
+
+    def write_batch(
+        self,
+        items: Sequence[BatchItem],
+        done: Done[BatchResult],
+        *,
+        if_term: int = 0,
+        principal: Principal | None = MEMBER,
+    ) -> None:
+        """Replicates independent single-key changes as one entry with one revision.
+
+        `principal` is the requesting principal, by default the member itself. `done` receives the
+        outcome of each item. With `if_term`, the batch applies only in that term. The whole batch
+        is rejected if an item exceeds the request size limit, or if it adds data while the database
+        is full.
+        """
+        assert all(item.key for item in items), "batch item without a key"
+        if principal is not MEMBER and largest(items) > self._member.config.max_request_bytes:
+            done(None, errors.REQUEST_TOO_LARGE)
+            return
+        cost = batch_cost(items)
+        try:
+            if cost and self._over_quota(cost):
+                raise errors.NO_SPACE
+        except EtcdError as error:
+            detach(error)
+            done(None, error)
+            return
+        items = with_final_ttls(items, self._member.machine.config.min_lease_ttl_s)
+        payload = batch_payload(self._member.wall_ms(), if_term, items, final_ttls=True)
+        self._member.write(
+            CommandKind.BATCH, payload, converted(decode_batch_result, done), principal
+        )
+
+    async def write_batch_async(
+        self, items: Sequence[BatchItem], *, if_term: int = 0, principal: Principal | None = MEMBER
+    ) -> BatchResult:
+        """Like `write_batch`, but returns the result or raises the error."""
+        return await awaited(
+            lambda done: self.write_batch(items, done, if_term=if_term, principal=principal)
+        )
+
+    def enable_early_responses(self, flush_responses: Callable[[], None]) -> None:
+        """Enables responding to an isolated simple put before it is applied.
+
+        `flush_responses` must flush pending responses immediately. The put is applied before any
+        other request is processed, so clients cannot observe the difference.
+        """
+        self._core.applier.flush_responses = flush_responses
+
+
+class ElectionRetry:
+    """One read, which `start` sends again until it has a result that no election caused."""
+
+    __slots__ = ("_deadline", "_done", "_send", "_timeout_s")
+
+    def __init__(
+        self, send: Callable[[Done[Any]], None], done: Done[Any], timeout_s: float
+    ) -> None:
+        """`timeout_s` limits the retries, counted from the first interruption."""
+        self._send = send
+        self._done = done
+        self._timeout_s = timeout_s
+        self._deadline = 0.0
+
+    def start(self) -> None:
+        """Sends the read."""
+        self._send(self._finished)
+
+    def _finished(self, value: Any, error: EtcdError | None) -> None:
+        if error is not None and error == errors.LEADER_CHANGED:
+            loop = asyncio.get_running_loop()
+            self._deadline = self._deadline or loop.time() + self._timeout_s
+            if loop.time() < self._deadline:
+                loop.call_soon(self.start)
+                return
+        self._done(value, error)
+
+
+def _new_meter(caller: Caller | None, copies: int = 1) -> ResultMeter:
+    return ResultMeter(Reservation(MEMORY.responses, caller.peer if caller else ""), copies)
+
+
+def _deliver[T](
+    meter: ResultMeter, done: Done[T], result: T | None, error: EtcdError | None
+) -> None:
+    """Completes a read, and releases its memory after the receiver has charged it."""
+    done(result, error)
+    meter.reservation.release()
+
+
+def _read_range(
+    request: rpc_pb2.RangeRequest,
+    caller: Caller | None,
+    page_bytes: int,
+    view: StateView,
+) -> Job[_Page]:
+    if caller is not None and view.auth.enabled:
+        view.permit_range(caller.principal, request)
+    result = yield from view.range(request, page_bytes)
+    return view.revision, result
+
+
+async def range_chunks(
+    kv: StateReader, request: rpc_pb2.RangeRequest, max_bytes: int, caller: Caller | None = None
+) -> AsyncIterator[tuple[int, bytes, bool]]:
+    """Reads a range in chunks of (revision, RangeResponse without header, is last), at the
+    revision of the first chunk.
+
+    The concatenated chunks equal the response of `range`. Only the last one has `count` and
+    `more`. No view stays pinned between chunks, so a slow reader holds only one chunk, but it
+    fails with COMPACTED if its revision is compacted meanwhile. In any other order than
+    that of the keys, the whole result is read before the first chunk.
+    """
+    if request.count_only:
+        revision, result = await _page(kv, request, caller, linearizable=not request.serializable)
+        yield revision, result.body, True
+        return
+    part = rpc_pb2.RangeRequest()
+    part.CopyFrom(request)
+    limit, size = request.limit, FIRST_STREAM_CHUNK_KEYS
+    is_paged = request.sort_target == rpc_pb2.RangeRequest.KEY
+    if is_paged:
+        part.limit = min(size, limit) if limit > 0 else size
+    revision, result = await _page(kv, part, caller, linearizable=not request.serializable)
+    part.revision = request.revision if request.revision > 0 else revision
+    total, returned = result.count, result.returned
+    while True:
+        size = _next_size(size, sum(map(len, result.chunks)), max_bytes)
+        # The number of keys was chosen from the previous values, so there can be too many to join.
+        while sum(map(len, result.chunks)) > SLICE_BYTES:
+            yield revision, result.chunks.pop(0), False
+            await asyncio.sleep(0)
+        if not (is_paged and result.more) or 0 < limit <= returned:
+            break
+        yield revision, _without_totals(result), False
+        part.key = result.last_key + b"\x00"
+        part.limit = min(size, limit - returned) if limit > 0 else size
+        del result  # its reservation ends here
+        _, result = await _page(kv, part, caller, linearizable=False)
+        returned += result.returned
+    yield revision, _without_totals(result) + _totals(result.more, total), True
+
+
+async def _page(
+    kv: StateReader, request: rpc_pb2.RangeRequest, caller: Caller | None, *, linearizable: bool
+) -> _Page:
+    frozen = rpc_pb2.RangeRequest()
+    frozen.CopyFrom(request)
+    reading = partial(_read_range, frozen, caller, SLICE_BYTES)
+    if caller is None:  # the member's own readers account for what they keep
+        return await kv.read_async(reading, linearizable=linearizable)
+    return await read_metered(
+        kv, reading, copies=_DECODED_COPIES, linearizable=linearizable, caller=caller
+    )
+
+
+def _totals(more: bool, count: int) -> bytes:
+    """Encodes `more` and `count`, the trailing fields of a RangeResponse."""
+    return int_field(3, int(more)) + int_field(4, count)
+
+
+def _without_totals(result: RangeResult) -> bytes:
+    """Returns the encoded response without its trailing `more` and `count` fields."""
+    body, tail = result.body, _totals(result.more, result.count)
+    assert body.endswith(tail), "a range's body does not end with its totals"
+    return body[: len(body) - len(tail)]
+
+
+def _next_size(size: int, body_bytes: int, max_bytes: int) -> int:
+    """Returns the key count of the next chunk, doubled or halved to stay near `max_bytes`."""
+    if body_bytes * 2 <= max_bytes:
+        return min(size * 2, MAX_STREAM_CHUNK_KEYS)
+    if body_bytes > max_bytes:
+        return max(size // 2, 1)
+    return size

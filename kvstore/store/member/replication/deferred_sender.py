@@ -1,0 +1,175 @@
+"""Under load, replicates to the fastest quorum immediately and batches messages to the rest.
+
+A write or read waits only for the leader and the fastest followers. For each other follower it
+costs a message, a wakeup and possibly an fsync, and for the leader a message in each direction.
+Messages to those followers are therefore delayed by `DEFERRED_SEND_DELAY_S`: appends are merged
+into one, and only the last ReadIndex heartbeat is sent. This is transparent to Raft, which
+tolerates delayed and lost messages. Commits and confirmations still require a majority.
+
+Rules:
+
+1. The followers that most recently completed a quorum receive everything immediately. If one of
+   them stalls, a client waits for one delay, and another follower takes its position.
+2. Followers that forward reads, or wait for a forwarded write, receive everything immediately too.
+3. Appends to a follower are sent in the order in which Raft produced them.
+
+On a two-core host, one client's puts are 1.1 to 1.2 times as fast with deferred appends, and its
+linearizable reads take 1.3 times the CPU time without deferred heartbeats.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from kvstore.store.member.limits import DEFERRED_SEND_BYTES, DEFERRED_SEND_DELAY_S
+from kvstore.store.member.replication.commit_notices import CommitNotifier
+from raft.messages import Append, AppendReply, ForwardRead, Heartbeat, HeartbeatReply, Message
+from raft.types import Entry
+
+
+class _AppendBatch:
+    """Consecutive single-entry appends that have not been sent yet."""
+
+    def __init__(self, first: Append) -> None:
+        self._first = first
+        self._entries: list[Entry] = []
+        self._commit = first.commit
+        self._size_bytes = 0
+
+    def accepts(self, append: Append) -> bool:
+        first = self._first
+        contiguous = append.prev_index == first.prev_index + len(self._entries)
+        return contiguous and append.term == first.term and self._size_bytes < DEFERRED_SEND_BYTES
+
+    def add(self, append: Append) -> None:
+        self._entries += append.entries
+        self._commit = append.commit
+        self._size_bytes += len(append.entries[0].data)
+
+    def merged(self) -> Append:
+        return self._first._replace(commit=self._commit, entries=self._entries)
+
+
+class _Ranking:
+    """Ranks followers by speed to find those outside the fastest quorum, per term and voter set."""
+
+    def __init__(self, term: int, voters: Sequence[int]) -> None:
+        self.term = term
+        self.voters = voters
+        self.indexes: dict[int, int] = {}
+        self.rounds: dict[int, int] = {}
+        """The last log index and the last ReadIndex round that each follower has acknowledged."""
+        self.outside_quorum: Sequence[int] = ()
+        self._by_speed: list[int] = []
+
+    def record_reply(self, peer_id: int, number: int, numbers: dict[int, int]) -> None:
+        """Records a reply in `numbers`. If the quorum needed it, its sender is ranked first."""
+        if number <= numbers.get(peer_id, 0):
+            return
+        numbers[peer_id] = number
+        by_speed, needed = self._by_speed, len(self.voters) // 2
+        if by_speed and by_speed[0] == peer_id:
+            return
+        if peer_id not in by_speed:
+            by_speed.append(peer_id)
+        if sum([each >= number for each in numbers.values()]) <= needed:
+            by_speed.remove(peer_id)
+            by_speed.insert(0, peer_id)
+        self.outside_quorum = by_speed[needed:]
+
+
+class DeferredSender:
+    """Sends a member's messages, deferring the leader's messages on which no client depends."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        send: Callable[[int, list[Message]], None],
+        notifier: CommitNotifier,
+    ) -> None:
+        self._loop = loop
+        self._send = send
+        self._notifier = notifier
+        self._ranking = _Ranking(0, ())
+        self._appends: dict[int, _AppendBatch] = {}
+        self._heartbeats: dict[int, Heartbeat] = {}
+        self._round_at: dict[int, float] = {}
+        """The time of the last ReadIndex heartbeat for each follower."""
+        self._timers: dict[int, asyncio.TimerHandle] = {}
+        """The timer that releases each follower's deferred messages."""
+
+    def received(self, messages: Sequence[Message], term: int, voters: Sequence[int]) -> None:
+        """Updates a peer's rank, and flushes its messages if it forwards a read. Leader only."""
+        ranking = self._ranking
+        if ranking.term != term or ranking.voters != voters:
+            ranking = self._ranking = _Ranking(term, voters)
+        for message in messages:
+            if message.term != term or message.sender not in voters:
+                continue
+            if type(message) is AppendReply and not message.rejected:
+                ranking.record_reply(message.sender, message.index, ranking.indexes)
+            elif type(message) is HeartbeatReply:
+                ranking.record_reply(message.sender, message.read_id, ranking.rounds)
+            elif type(message) is ForwardRead:
+                self._release(message.sender)
+
+    def send(self, peer_id: int, messages: list[Message]) -> None:
+        """Sends or defers one turn's messages to a peer."""
+        if (
+            len(messages) == 1
+            and peer_id in self._ranking.outside_quorum
+            and self._defer(messages[0])
+        ):
+            if peer_id not in self._timers:
+                self._timers[peer_id] = self._loop.call_later(
+                    DEFERRED_SEND_DELAY_S, self._release, peer_id
+                )
+            return
+        if peer_id in self._appends and Append in map(type, messages):
+            messages = [*self._take(peer_id), *messages]
+        self._send(peer_id, messages)
+
+    def _defer(self, message: Message) -> bool:
+        """Defers a message if possible, and returns whether it did."""
+        peer_id = message.to
+        if message.term != self._ranking.term or self._notifier.has_clients(peer_id):
+            return False
+        if type(message) is Append and len(message.entries) == 1:
+            return self._notifier.has_write_burst(peer_id) and self._gather(message)
+        if type(message) is Heartbeat and message.read_id:
+            before, now = self._round_at.get(peer_id), self._loop.time()
+            self._round_at[peer_id] = now
+            if before is not None and now - before <= DEFERRED_SEND_DELAY_S:
+                self._heartbeats[peer_id] = message
+                return True
+        return False
+
+    def _gather(self, append: Append) -> bool:
+        batch = self._appends.get(append.to)
+        if batch is None:
+            batch = self._appends[append.to] = _AppendBatch(append)
+        elif not batch.accepts(append):
+            return False
+        batch.add(append)
+        return True
+
+    def _take(self, peer_id: int) -> list[Message]:
+        """Removes and returns a follower's deferred messages."""
+        messages: list[Message] = []
+        if peer_id in self._appends:
+            messages.append(self._appends.pop(peer_id).merged())
+        if peer_id in self._heartbeats:
+            messages.append(self._heartbeats.pop(peer_id))
+        if peer_id in self._timers:
+            self._timers.pop(peer_id).cancel()
+        return messages
+
+    def _release(self, peer_id: int) -> None:
+        if messages := self._take(peer_id):
+            self._send(peer_id, messages)
+
+    def close(self) -> None:
+        """Discards all deferred messages."""
+        for peer_id in list(self._timers):
+            self._take(peer_id)

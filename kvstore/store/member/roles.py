@@ -1,0 +1,143 @@
+"""The interfaces through which the components of a member use `Member`.
+
+Each component depends only on the roles that it needs, so none of them imports `Member`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from kvstore.store.member.callbacks import Done
+from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.peer_rpc import Handler, PeerRpcClient
+from kvstore.store.member.reads.read_jobs import Caller, Reading
+from kvstore.store.statemachine import ApplyResult, Change, Principal, StateMachine
+
+
+class ClusterView(Protocol):
+    """The part of `Member.cluster` that components use."""
+
+    @property
+    def id(self) -> int: ...
+
+    @property
+    def is_learner(self) -> bool: ...
+
+    @property
+    def joined(self) -> bool: ...
+
+    @property
+    def remote_members(self) -> list[int]: ...
+
+    @property
+    def connected_members(self) -> list[int]: ...
+
+    def register_rpc(self, method: str, handler: Handler) -> None: ...
+
+
+class ClusterMember(Protocol):
+    """A member's identity, its role in the cluster, and RPCs to its peers."""
+
+    config: MemberConfig
+    member_id: int
+    peer_rpc: PeerRpcClient
+
+    @property
+    def cluster(self) -> ClusterView: ...
+
+    @property
+    def term(self) -> int: ...
+
+    @property
+    def leader_id(self) -> int: ...
+
+    @property
+    def is_leader(self) -> bool: ...
+
+    @property
+    def stopped(self) -> bool: ...
+
+    def clock(self) -> float: ...
+
+
+class StateReader(Protocol):
+    """The part of `Member.kv` that components use."""
+
+    start_revision: int
+
+    def read[T](
+        self,
+        start: Reading[T],
+        done: Done[T],
+        *,
+        linearizable: bool,
+        caller: Caller | None = None,
+        short: bool = False,
+    ) -> None: ...
+
+    async def read_async[T](
+        self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None
+    ) -> T: ...
+
+
+class ReadingMember(ClusterMember, Protocol):
+    """A member of the cluster that reads its state."""
+
+    @property
+    def kv(self) -> StateReader: ...
+
+    @property
+    def machine(self) -> StateMachine: ...
+
+    @property
+    def revision(self) -> int: ...
+
+    async def linearize(self) -> None: ...
+
+
+class WritingMember(ReadingMember, Protocol):
+    """A member of the cluster that reads its state, proposes changes and responds to clients."""
+
+    def wall_ms(self) -> int: ...
+
+    def header(self, revision: int) -> bytes: ...
+
+    def write(
+        self, kind: int, payload: bytes, done: Done[ApplyResult], principal: Principal | None = None
+    ) -> None: ...
+
+    async def write_async(
+        self, kind: int, payload: bytes, principal: Principal | None = None
+    ) -> ApplyResult: ...
+
+
+# ---- member hooks -------------------------------------------------------------------------------
+# The hooks through which a higher layer, such as the registry, observes and extends a member.
+
+
+class Overlay(Protocol):
+    """A layer on top of a member.
+
+    All methods are called synchronously on the event loop, in the middle of the member's work. They
+    must not block or raise, and must defer any slow work.
+    """
+
+    def changed(self, changes: Sequence[Change] | None) -> None:
+        """Called with locally committed changes, in order, before any client gets a response.
+
+        None means that there were too many changes to list or that the whole state was replaced, so
+        the overlay must reload it.
+        """
+
+    def members_changed(self) -> None:
+        """Called after a change to the members or their attributes has been applied."""
+
+    def leadership_changed(self, is_leader: bool) -> None:
+        """Called when this member gains (True) or loses (False) leadership."""
+
+    def renewed(self, lease_ids: Sequence[int], now: float) -> None:
+        """Called on the leader when leases are renewed at lease time `now`."""
+
+    def holds_lease(self, lease_id: int) -> bool:
+        """Returns whether to keep a lease alive and renewable past its deadline. Leader only."""

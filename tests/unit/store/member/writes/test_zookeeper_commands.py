@@ -1,0 +1,53 @@
+"""ZooKeeper's commands on a running member."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from kvstore.pb.rpc_pb2 import PutRequest
+from kvstore.store.statemachine import CommandKind, znodes
+from kvstore.store.statemachine.features import ZOOKEEPER, ZOOKEEPER_DISABLED
+from kvstore.store.statemachine.znodes import Code, Create
+from tests.support.event_loops import on_loop
+from tests.unit.store.member.nodes import running
+from tests.unit.store.statemachine.znode_kit import PREFIX
+
+
+@on_loop
+async def test_command_is_not_proposed_before_its_feature_is_enabled(tmp_path: Path) -> None:
+    payload = znodes.write_payload(PREFIX, 0, 0, (), [Create("/a")])
+    async with running(tmp_path, "a") as nodes:
+        node, results = nodes.by_name["a"], []
+        node.write(CommandKind.ZNODES, payload, lambda _, error: results.append(error))
+        assert results == [ZOOKEEPER_DISABLED]
+        await node.maintenance.features.demand(ZOOKEEPER)
+        result = await node.write_async(CommandKind.ZNODES, payload)
+        assert znodes.read_outcome(result.body).code == Code.OK
+
+
+@pytest.mark.parametrize("is_node", [False, True])
+@pytest.mark.patches
+@on_loop
+async def test_batch_that_puts_an_encoded_node_is_not_held(tmp_path: Path, is_node: bool) -> None:
+    """Its ACL may be too long to cache, so that each later check would decode it again."""
+    acl = tuple(znodes.Acl(31, "world", "anyone") for _ in range(znodes.ACL_ENTRIES_MAX))
+    value = znodes.node_value(znodes.NodeRecord(b"", acl, 0, 0), 0) if is_node else b"data"
+    put = PutRequest(key=znodes.Keys(PREFIX).node("/a"), value=value).SerializeToString()
+    create = znodes.write_payload(PREFIX, 0, 0, (), [Create("/a")])
+    checks = znodes.writes_payload(PREFIX, 0, 0, (), [[znodes.Check("/a", -1)]] * 10)
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        await node.maintenance.features.demand(ZOOKEEPER)
+        await node.write_async(CommandKind.ZNODES, create)
+        with patch.object(node.machine, "begin", wraps=node.machine.begin) as begin:
+            await asyncio.gather(
+                node.write_async(CommandKind.ZNODES, checks),  # The first proposal goes alone.
+                node.write_async(CommandKind.PUT, put),
+                node.write_async(CommandKind.ZNODES, checks),
+            )
+        assert len(begin.call_args.args[0]) > 1
+        assert begin.call_args.kwargs.get("hold", False) is not is_node

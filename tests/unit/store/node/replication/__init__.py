@@ -1,1 +1,0 @@
-"""Tests of kvstore.store.node.replication."""
