@@ -59,7 +59,8 @@ COMPILED = {
     "kvstore/extensions/consul/kv": "index watches endpoints operations store",
     "kvstore/extensions/consul/sessions": "endpoints",
     "kvstore/extensions/consul/acl": "access",
-    "kvstore/frontends/http": "authentication connection fast_path messages replays",
+    "kvstore/frontends/http": "authentication connection fast_path http1 http2 messages replays "
+    "site",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
     "kvstore/extensions/consul/model": "instance_data keys services",
     "kvstore/model": "foreign_names instances names registration times",

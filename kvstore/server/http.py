@@ -12,6 +12,7 @@ import contextlib
 import importlib
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from kvstore.base.async_import import load
@@ -19,6 +20,7 @@ from kvstore.base.extension import declared
 from kvstore.base.network.listeners import BACKLOG
 from kvstore.base.network.origins import OriginPolicy
 from kvstore.base.tasks import cancel_and_wait, in_background
+from kvstore.frontends.grpc.http2.http_stream import HttpStream
 from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.registry.registry import Registry
@@ -64,7 +66,7 @@ class HttpServers:
         self._servers: list[HttpServer] = []
         self._routes: list[Routes] = []
         self._connect: Callable[[], asyncio.Protocol] | None = None
-        self._waiting: list[_EarlyConnection] = []
+        self._waiting: dict[_EarlyConnection, HttpStream | None] = {}
         self._opening: asyncio.Task[None] | None = None
 
     def open(self, ports: Ports) -> asyncio.Task[None]:
@@ -78,12 +80,15 @@ class HttpServers:
         self._opening.add_done_callback(_log_failure)
         return self._opening
 
-    def connect(self) -> asyncio.Protocol:
-        """Returns the protocol for an HTTP/1 connection accepted on a client port."""
-        if self._connect is not None:
-            return self._connect()
-        self._waiting.append(waiting := _EarlyConnection())
-        return waiting
+    def connect(self, stream: HttpStream | None = None) -> asyncio.Protocol:
+        """Returns the protocol for an HTTP/2 stream of a client port or, by default, for an HTTP/1
+        connection."""
+        if self._connect is None:
+            waiting = _EarlyConnection()
+            self._waiting[waiting] = stream
+            return waiting
+        main_server = self._servers[0]
+        return self._connect() if stream is None else main_server.stream_protocol(stream)
 
     async def _open(self, ports: Ports) -> None:
         await load("kvstore.frontends.http.server", "kvstore.frontends.http.app")
@@ -95,8 +100,8 @@ class HttpServers:
         main_server, metrics_server = self._make()
         self._servers = [main_server, metrics_server]
         self._connect = await main_server.prepare()
-        for waiting in self._waiting:
-            waiting.hand_over(self._connect)
+        for waiting, stream in self._waiting.items():
+            waiting.hand_over(partial(self.connect, stream))
         self._waiting.clear()
         await _serve(main_server, ports.http, self._context.tls_acceptor("http"))
         await metrics_server.prepare()
@@ -200,7 +205,7 @@ def _log_failure(opening: asyncio.Task[None]) -> None:
 
 
 class _EarlyConnection(asyncio.Protocol):
-    """A connection that was accepted before its server was ready."""
+    """A connection or stream that was accepted before its server was ready."""
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None

@@ -17,35 +17,33 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final, NamedTuple, cast
 
-from aiohttp import HttpVersion11, web
-from aiohttp.typedefs import Handler
+from aiohttp import HttpVersion10, HttpVersion11, web
 
-from kvstore.base.extension import without_secret_path
-from kvstore.base.memory import CLIENT, MEMORY, Reservation
+from kvstore.base.memory import MEMORY, Reservation
 from kvstore.base.network.read_timeout import READ_TIMEOUT_S, read_timeout_s
-from kvstore.base.slow_requests import SlowRequestLog
 from kvstore.errors import EtcdError, detach
-from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.http.bodies import discard_body
-from kvstore.frontends.http.fast_path import Exchange, FastPath
+from kvstore.frontends.http.fast_path import Exchange
 from kvstore.frontends.http.flow_control import Buffer, FlowControl
 from kvstore.frontends.http.half_close import ACQUIRES, Phase, serve_half_closed
-from kvstore.frontends.http.messages import (
+from kvstore.frontends.http.http1 import (
     CHUNKED,
     HEAD_BYTES_MAX,
     HEAD_END,
-    LINE_BYTES_MAX,
-    BadRequestError,
-    Channel,
-    Request,
+    Http1Body,
+    Http1Channel,
+    Http1Writer,
     RequestHead,
     parse_head,
+    parse_line,
     send,
+    send_error,
     validate,
 )
+from kvstore.frontends.http.messages import LINE_BYTES_MAX, BadRequestError, Request
 from kvstore.frontends.http.replays import Replay, ReplayKey
 from kvstore.frontends.http.shared_waits import ParkedQuery, WaitGroup
-from kvstore.registry.authorization import PRINCIPAL
+from kvstore.frontends.http.site import Site
 
 _LOG = logging.getLogger(__name__)
 
@@ -56,19 +54,13 @@ _CHUNKED_LINE: Final = b"\r\nTransfer-Encoding: chunked"
 _EMPTY_LINE: Final = re.compile(rb"\n\r?\n")
 
 
-class Site(NamedTuple):
-    """What the connections of one server share."""
+class Http1Context(NamedTuple):
+    """What the HTTP/1 connections of one server share, in addition to its `Site`."""
 
-    app: web.Application
-    handler: Handler
-    """The application's middlewares and router."""
-    fast: FastPath
     websocket_protocol: Callable[[], asyncio.Protocol]
     idle_s: float
     linger_s: float
-    connections: set[HttpConnection]
     unflushed: list[HttpConnection]
-    slow_requests: SlowRequestLog
 
 
 def _flush_all(connections: list[HttpConnection]) -> None:
@@ -77,13 +69,17 @@ def _flush_all(connections: list[HttpConnection]) -> None:
         each.flush()
 
 
+def _body_of(request: Request) -> Http1Body:
+    return cast("Http1Body", request.content)
+
+
 class HttpConnection(asyncio.Protocol):
     """One client's connection."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: Site, context: Http1Context) -> None:
         self._site = site
+        self._context = context
         self._fast = site.fast
-        self._hooks = list(site.app.on_response_prepare)
         self._loop = asyncio.get_running_loop()
         self._line, self._head = b"", _NO_HEADERS
         self._scanned = 0
@@ -106,12 +102,11 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("FlowControl", transport)
-        self._channel = Channel(self._transport)
-        self._peer = peer_name(self._transport)
-        self._reservation.client = self._peer
+        self._channel = Http1Channel(self._transport)
+        self._reservation.client = self._channel.client
         self._site.connections.add(self)
         self._idle_since = self._loop.time()
-        self._timer = self._loop.call_later(self._site.idle_s, self._close_if_idle)
+        self._timer = self._loop.call_later(self._context.idle_s, self._close_if_idle)
 
     def connection_lost(self, exc: Any) -> None:
         self._closed = self._channel.ended = True
@@ -145,14 +140,12 @@ class HttpConnection(asyncio.Protocol):
         return not self._closed
 
     def pause_writing(self) -> None:
-        self._channel.writable = asyncio.Event()
+        self._channel.pause_writing()
         if self._websocket is not None:
             self._websocket.pause_writing()
 
     def resume_writing(self) -> None:
-        writable, self._channel.writable = self._channel.writable, None
-        if writable is not None:
-            writable.set()
+        self._channel.resume_writing()
         if self._websocket is not None:
             self._websocket.resume_writing()
         self._idle_since = self._loop.time()
@@ -175,13 +168,13 @@ class HttpConnection(asyncio.Protocol):
         self._timer.cancel()
         if self.task or self._parked or self._channel.writable:
             self._idle_since = self._loop.time()
-        timeout_s = read_timeout_s(self._scanned) if self._scanned else self._site.idle_s
+        timeout_s = read_timeout_s(self._scanned) if self._scanned else self._context.idle_s
         if (deadline := self._idle_since + timeout_s) > self._loop.time():
             self._timer = self._loop.call_at(deadline, self._close_if_idle)
             return
         if self._scanned:
             text = f"the request headers were not received within {READ_TIMEOUT_S:g} s"
-            BadRequestError(text, 408).send_to(self._transport)
+            send_error(self._transport, BadRequestError(text, 408))
         self.close()
 
     def _exceeds_budget(self) -> bool:
@@ -190,7 +183,7 @@ class HttpConnection(asyncio.Protocol):
         The body of a write is charged when it is read.
         """
         request = self._request
-        is_body = request is not None and request.method != "GET" and request.has_unread_body
+        is_body = request is not None and request.method != "GET" and _body_of(request).is_unread
         size = self._head_bytes + (0 if is_body else len(self._channel.input))
         try:
             self._reservation.resize(size)
@@ -234,7 +227,7 @@ class HttpConnection(asyncio.Protocol):
                     return
                 self._serve()
             except BadRequestError as error:
-                error.send_to(self._transport)
+                send_error(self._transport, error)
                 self.close()
         self._loop.call_soon(self._serve_input)
 
@@ -282,7 +275,9 @@ class HttpConnection(asyncio.Protocol):
                 query = self._parked = ParkedQuery(self)
                 fast.waits.in_callbacks[query] = replay
                 done = partial(fast.waits.finish_callback, query)
-                query.cancel = replay.callback(bytes(self._channel.input[:size]), self._peer, done)
+                query.cancel = replay.callback(
+                    bytes(self._channel.input[:size]), self._channel.client, done
+                )
             elif replay.barrier is None or not replay.needs_barrier():
                 self._replay(replay, replay.head, replay.body)
             else:
@@ -310,10 +305,28 @@ class HttpConnection(asyncio.Protocol):
             self._fast.served += 1
             self._idle_since = self._loop.time()
 
+    def _new_request(self) -> Request:
+        """Returns the request whose head was read last. Raises `BadRequestError`."""
+        channel, head = self._channel, self._head
+        method, target, is_old = parse_line(self._line)
+        if not is_old and "Host" not in head.headers:
+            raise BadRequestError("the Host header is missing")
+        return Request(
+            self._site.app,
+            channel,
+            method,
+            target,
+            HttpVersion10 if is_old else HttpVersion11,
+            head.headers,
+            None if head.body_bytes == CHUNKED else head.body_bytes,
+            Http1Body(channel, head.body_bytes),
+            Http1Writer(channel, head, method, is_old),
+        )
+
     def _start(self, exchange: Exchange | None) -> None:
-        request = Request(self._site.app, self._channel, self._line, self._head)
+        request = self._new_request()
         if self._head.is_websocket:
-            self._closed, self._websocket = True, self._site.websocket_protocol()
+            self._closed, self._websocket = True, self._context.websocket_protocol()
             self._timer.cancel()
             self._site.connections.discard(self)
             Context().run(self._websocket.connection_made, self._transport)
@@ -327,31 +340,18 @@ class HttpConnection(asyncio.Protocol):
 
     async def _run(self, request: Request) -> None:
         """Runs the handler, sends its response, and continues with the next request."""
-        CLIENT.set(self._peer)
-        is_reusable, public = False, cast("web.Request", request)
-        started_at: float = (request.exchange and request.exchange.started_at) or monotonic()
+        is_reusable = False
         try:
-            try:
-                if self._head.expects and request.version is HttpVersion11:
-                    if self._head.expects != {"100-continue"}:
-                        raise web.HTTPExpectationFailed
-                    self._channel.owes_continue = self._head.body_bytes != 0
-                response = await self._site.handler(public)
-            except Exception as error:
-                response = self._error_response(error)
-                if request.is_responding:
-                    return
-            if not request.is_responding:
-                for hook in self._hooks:
-                    await hook(public, response)
-            self._log_if_slow(request, started_at, response)
+            response = await self._site.respond(request)
+            if response is None:
+                return
             is_reusable = self._finish(request, response)
-            if request.has_unread_body:
-                is_reusable &= await discard_body(public, self._site.linger_s)
+            if _body_of(request).is_unread:
+                public = cast("web.Request", request)
+                is_reusable &= await discard_body(public, self._context.linger_s)
         except asyncio.CancelledError:
             # A canceled task keeps its traceback, in which `asyncio.timeout` refers to the task.
             is_reusable = False
-            self._log_if_slow(request, started_at, None)
         except Exception:
             _LOG.exception("cannot send an HTTP response; please report this error")
         finally:
@@ -361,68 +361,31 @@ class HttpConnection(asyncio.Protocol):
                 self.close()
         self._serve_input()
 
-    def _log_if_slow(self, request: Request, started_at: float, response: Any) -> None:
-        if not request.is_timed:
-            return
-        user = principal.user if (principal := PRINCIPAL.get()) else ""
-        if request.exchange is not None:
-            request.exchange.user = user
-        if (took_s := monotonic() - started_at) > self._site.slow_requests.threshold_s:
-            size = len(response.body or b"") if hasattr(response, "body") else None
-            self._log_slow(request, took_s, user, size)
-
-    def _log_slow(self, request: Request, took_s: float, user: str, size: int | None) -> None:
-        request.is_timed = False
-        # These select a range of keys. Other parameters can contain tokens and values.
-        target = {
-            name: value.partition(";")[0]  # some clients separate parameters that way
-            for name, value in request.query.items()
-            if name in ("prefix", "recurse", "keys")
-        }
-        self._site.slow_requests.record(
-            took_s,
-            self._fast.port,
-            self._peer,
-            user,
-            request.method,
-            [{"path": without_secret_path(request.path), **target}],
-            request.content_length,
-            size,
-        )
-
-    def _error_response(self, error: Exception) -> web.Response:
-        if isinstance(error, web.HTTPException):
-            return web.Response(status=error.status, body=error.body, headers=error.headers)
-        if isinstance(error, TimeoutError):
-            return web.HTTPGatewayTimeout()
-        if not (isinstance(error, ConnectionError) and self._transport.is_closing()):
-            _LOG.error("failed to handle an HTTP request; please report this error", exc_info=error)
-        return web.HTTPInternalServerError()
-
     def _finish(self, request: Request, response: web.StreamResponse) -> bool:
         """Sends the response, or its end. Returns whether another one can follow."""
         if self._transport.is_closing():
             return False
+        writer = cast("Http1Writer", request.writer)
         if request.is_responding:
-            if request.unsent == CHUNKED:
+            if writer.unsent == CHUNKED:
                 self._transport.write(b"0\r\n\r\n")
                 if request.exchange is not None and request.exchange.callback is not None:
-                    head = request.response_head
-                    self._fast.record(request.exchange, head, b"", len(self._head.raw))
-            return request.keep_alive and request.unsent in (0, CHUNKED)
-        request.keep_alive &= not self._fast.closed
+                    self._fast.record(request.exchange, writer.head, b"", len(self._head.raw))
+            return writer.keep_alive and writer.unsent in (0, CHUNKED)
+        writer.keep_alive &= not self._fast.closed
         body = getattr(response, "body", None) or b""
-        head = request.encode_head(response, len(body))
-        self._response = head, body if request.unsent else b""
-        if not self._site.unflushed:
-            self._loop.call_soon(_flush_all, self._site.unflushed)
-        self._site.unflushed.append(self)
+        head = writer.encode_head(response, len(body))
+        request.is_responding = True
+        self._response = head, body if writer.unsent else b""
+        if not self._context.unflushed:
+            self._loop.call_soon(_flush_all, self._context.unflushed)
+        self._context.unflushed.append(self)
         if request.exchange is not None:
             is_plain = response.status in (200, 404) and "Set-Cookie" not in response.headers
             self._fast.record(
                 request.exchange, head if is_plain else b"", body, len(self._head.raw)
             )
-        return request.keep_alive
+        return writer.keep_alive
 
     def _end_request(self) -> None:
         request, self._request = self._request, None
@@ -459,8 +422,7 @@ class HttpConnection(asyncio.Protocol):
     ) -> None:
         took_s = monotonic() - query.started_at
         if replay.user is not None and took_s > self._site.slow_requests.threshold_s:
-            request = Request(self._site.app, self._channel, self._line, self._head)
-            self._log_slow(request, took_s, replay.user, len(body))
+            self._site.log_slow(self._new_request(), took_s, replay.user, len(body))
         self._unpark()
         self._channel.take(self._head.body_bytes)
         self._replay(replay, head, body)

@@ -1,5 +1,5 @@
-"""Serves an aiohttp application on bound sockets and on connections handed over by the gRPC
-listener."""
+"""Serves an aiohttp application on bound sockets and on the connections and streams that the
+gRPC listener hands over."""
 
 from __future__ import annotations
 
@@ -18,10 +18,14 @@ from aiohttp.typedefs import Handler, Middleware
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.network.listeners import ConnectionListener
 from kvstore.base.slow_requests import SlowRequestLog
-from kvstore.frontends.http.connection import HttpConnection, Site
+from kvstore.frontends.grpc.http2.http_stream import HttpStream
+from kvstore.frontends.http.connection import Http1Context, HttpConnection
 from kvstore.frontends.http.fast_path import FastPath, TracingMiddleware
 from kvstore.frontends.http.flow_control import FlowControl
-from kvstore.frontends.http.messages import DIRECT, HEAD_BYTES_MAX
+from kvstore.frontends.http.http1 import HEAD_BYTES_MAX
+from kvstore.frontends.http.http2 import Http2Protocol
+from kvstore.frontends.http.messages import DIRECT
+from kvstore.frontends.http.site import Site
 from kvstore.frontends.http.websocket_limits import limited_protocol_factory
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
@@ -95,7 +99,7 @@ class HttpServer:
         samples = (each.sample for each in middlewares if isinstance(each, TracingMiddleware))
         self.fast_path = FastPath(port, next(samples, None))
         self._slow_requests = slow_requests or SlowRequestLog()
-        self._connections: set[HttpConnection] = set()
+        self._site: Site | None = None
         app.on_shutdown.append(self._finish_requests)  # after the hooks that end blocking queries
         self._runner = web.AppRunner(
             app,
@@ -106,7 +110,7 @@ class HttpServer:
         self._listeners: list[ConnectionListener] = []
 
     async def prepare(self) -> Callable[[], asyncio.Protocol]:
-        """Sets up the application and returns the protocol factory for its connections."""
+        """Sets up the application and returns the protocol factory for HTTP/1 connections."""
         await self._runner.setup()
         app, server = self._runner.app, self._runner.server
         assert server is not None  # set between the runner's setup and cleanup
@@ -123,19 +127,17 @@ class HttpServer:
             # Handlers decompress on demand with `kvstore.frontends.http.bodies`.
             auto_decompress=False,
         )
-        site = Site(
-            app,
-            _handler_of(app),
-            self.fast_path,
-            full,
-            IDLE_S,
-            LINGER_S,
-            self._connections,
-            [],
-            self._slow_requests,
+        site = self._site = Site(app, _handler_of(app), self.fast_path, self._slow_requests)
+        http1 = Http1Context(full, IDLE_S, LINGER_S, [])
+        self._factory = lambda: FlowControl(
+            HttpConnection(site, http1) if DIRECT in app else full()
         )
-        self._factory = lambda: FlowControl(HttpConnection(site) if DIRECT in app else full())
         return self._factory
+
+    def stream_protocol(self, stream: HttpStream) -> asyncio.Protocol:
+        """Returns the protocol that serves a request on an HTTP/2 stream."""
+        assert self._site is not None  # see `prepare`
+        return FlowControl(Http2Protocol(self._site, stream))
 
     async def start(
         self,
@@ -155,10 +157,11 @@ class HttpServer:
         await self._runner.cleanup()
 
     async def _finish_requests(self, _app: web.Application) -> None:
-        for each in list(self._connections):
+        connections = set() if self._site is None else self._site.connections
+        for each in list(connections):
             if each.task is None:
                 each.close()
-        if tasks := [each.task for each in self._connections if each.task is not None]:
+        if tasks := [each.task for each in connections if each.task is not None]:
             await asyncio.wait(tasks, timeout=STOP_GRACE_S)
             for task in tasks:
                 task.cancel()

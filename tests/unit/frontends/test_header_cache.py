@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.frontends.http.messages import _HEADS, parse_head
+from kvstore.frontends.http.http1 import _HEADS, parse_head
 
 
 @pytest.mark.parametrize("name", ["Authorization", "AUTHORIZATION", "proxy-authorization"])

@@ -358,7 +358,7 @@ async def test_a_slow_transaction_is_logged(tmp_path, monkeypatch, error):
             now[0] += 2
             ready(error)
 
-        for module in ("connection", "shared_waits"):
+        for module in ("connection", "shared_waits", "site"):
             monkeypatch.setattr(f"kvstore.frontends.http.{module}.monotonic", lambda: 1 + now[0])
         monkeypatch.setattr(log, "threshold_s", 1)
         monkeypatch.setattr(log, "record", Mock())

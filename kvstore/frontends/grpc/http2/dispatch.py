@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
-from typing import Any
 
 from kvstore.frontends.grpc.call import BidiMethod, Method, MethodTable, UnaryMethod
 from kvstore.frontends.grpc.http2.connection import Connection
 from kvstore.frontends.grpc.http2.deadlines import Deadlines
-from kvstore.frontends.grpc.http2.http1_bridge import Http1BridgeStream
+from kvstore.frontends.grpc.http2.http_stream import HttpStream
 from kvstore.frontends.grpc.http2.output import Stream
 from kvstore.frontends.grpc.http2.requests import Request, RequestReader
 from kvstore.frontends.grpc.http2.sessions import BidiCall
@@ -18,7 +18,8 @@ from kvstore.frontends.grpc.http2.single_request import CallContext, StreamCall,
 class Dispatcher:
     """Opens streams for all connections of a server, using one method table.
 
-    `http1` is the protocol factory for non-gRPC requests. If it is None, they are rejected.
+    `http` takes the `HttpStream` of a non-gRPC request, and returns the protocol that serves it. If
+    it is None, such requests are rejected.
     """
 
     def __init__(
@@ -26,12 +27,12 @@ class Dispatcher:
         table: MethodTable,
         max_message_bytes: int,
         deadlines: Deadlines,
-        http1: Callable[[], Any] | None = None,
+        http: Callable[..., asyncio.Protocol] | None = None,
     ) -> None:
-        self._http1 = http1
+        self._http = http
         self._context = CallContext(table, max_message_bytes, deadlines)
         services = {method.service for method in table}
-        self.read_request = RequestReader(table.get, services.__contains__, http1 is not None).read
+        self.read_request = RequestReader(table.get, services.__contains__, http is not None).read
 
     def open(
         self, connection: Connection, stream_id: int, request: Request, timeout_s: float | None
@@ -42,6 +43,8 @@ class Dispatcher:
             return UnaryCall(self._context, connection, stream_id, request, timeout_s)
         if kind is BidiMethod:
             return BidiCall(self._context, connection, stream_id, request, timeout_s)
-        if kind is Method and self._http1 is not None:
-            return Http1BridgeStream(connection, stream_id, request, timeout_s, self._http1)
+        if kind is Method and self._http is not None:
+            stream = HttpStream(connection, stream_id, request, timeout_s)
+            stream.serve_with(self._http(stream))
+            return stream
         return StreamCall(self._context, connection, stream_id, request, timeout_s)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Final
 
@@ -20,7 +20,13 @@ _NAME: Final = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+")
 _BAD_VALUE: Final = re.compile(rb"[\x00\r\n]")
 _TIMEOUT: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
 _UNITS_S: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+_MILLISECONDS_MAX: Final = 99_999_999
+"""A `grpc-timeout` value has at most eight digits."""
 
+HOP_BY_HOP: Final = frozenset(
+    (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
+)
+"""Hop-by-hop headers, which HTTP/2 forbids."""
 _PSEUDO: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
 _NOT_METADATA: Final = frozenset(
     (
@@ -45,7 +51,7 @@ class Request:
     __slots__ = (
         "content_length",
         "encoding",
-        "head",
+        "fields",
         "metadata",
         "method",
         "rejection",
@@ -60,12 +66,12 @@ class Request:
         content_length: int = -1,
         encoding: int = IDENTITY,
         rejection: bytes = b"",
-        head: bytes = b"",
+        fields: tuple[Field, ...] = (),
     ) -> None:
         self.method = method
         """The method to call, or None if the request is rejected."""
-        self.head = head
-        """The HTTP/1 encoding of a `NON_GRPC` request's headers."""
+        self.fields = fields
+        """The headers of a `NON_GRPC` request."""
         self.metadata = metadata
         self.content_length = content_length
         """The declared content length, or -1 if there is none."""
@@ -83,13 +89,21 @@ RequestAndTimeout = tuple[Request, float | None]
 
 MALFORMED: Final = Request(None)
 NON_GRPC: Final = Method("/http/plain")
-"""Placeholder method for non-gRPC requests, used when the server has an HTTP/1 handler."""
+"""Placeholder method for non-gRPC requests, used if the port has an HTTP server."""
 
 
 def parse_timeout(value: bytes) -> float | None:
     """Returns a `grpc-timeout` value in seconds, or None if it is invalid."""
     match = _TIMEOUT.fullmatch(value)
     return int(match[1]) * _UNITS_S[match[2]] if match else None
+
+
+def format_timeout(timeout_s: float) -> bytes:
+    """Returns the `grpc-timeout` value for a timeout."""
+    milliseconds = int(timeout_s * 1000)
+    if milliseconds <= _MILLISECONDS_MAX:
+        return b"%dm" % milliseconds
+    return b"%dS" % min(int(timeout_s), _MILLISECONDS_MAX)
 
 
 def trailers_are_valid(fields: tuple[Field, ...]) -> bool:
@@ -176,7 +190,7 @@ class RequestReader:
             return MALFORMED
         content_length = int(length) if length else -1
         if self._serves_http and not self._is_for_grpc(pseudo, regular):
-            return Request(NON_GRPC, content_length=content_length, head=http1_head(fields))
+            return Request(NON_GRPC, content_length=content_length, fields=fields)
         rejected = self._check_grpc(pseudo, regular)
         if rejected is not None:
             return rejected
@@ -255,52 +269,3 @@ def _metadata(regular: dict[bytes, bytes]) -> Mapping[str, str | bytes]:
         else:
             metadata[name.decode()] = value.decode("latin-1")
     return MappingProxyType(metadata)
-
-
-# ---- http1 --------------------------------------------------------------------------------------
-# Translates HTTP/2 request headers to HTTP/1.1.
-
-
-LINE_END: Final = b"\r\n"
-HEAD_END: Final = b"\r\n\r\n"
-
-HOP_BY_HOP: Final = frozenset(
-    (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
-)
-"""Hop-by-hop headers, which HTTP/2 forbids."""
-
-_REPLACED: Final = frozenset((b"cookie", b"content-length", b"te"))
-_MILLISECONDS_MAX: Final = 99_999_999
-"""A `grpc-timeout` value has at most eight digits."""
-
-
-def http1_head(fields: Sequence[Field]) -> bytes:
-    """Returns the request line and headers, always with chunked transfer encoding.
-
-    The fields must already be validated: no value may contain a line break.
-    """
-    pseudo = {name: value for name, value in fields if name[:1] == b":"}
-    lines = [
-        b"%b %b HTTP/1.1" % (pseudo[b":method"], pseudo[b":path"].replace(b" ", b"%20")),
-        b"connection: close",
-        b"transfer-encoding: chunked",
-    ]
-    if b":authority" in pseudo:
-        lines.append(b"host: " + pseudo[b":authority"])
-    # HTTP/2 may split the cookie header into several fields.
-    cookies = b"; ".join(value for name, value in fields if name == b"cookie")
-    if cookies:
-        lines.append(b"cookie: " + cookies)
-    replaced = _REPLACED | {b"host"} if b":authority" in pseudo else _REPLACED
-    lines += [
-        name + b": " + value for name, value in fields if name[:1] != b":" and name not in replaced
-    ]
-    return LINE_END.join(lines) + HEAD_END
-
-
-def deadline_line(timeout_s: float) -> bytes:
-    """Returns the `grpc-timeout` header line for a timeout."""
-    milliseconds = int(timeout_s * 1000)
-    if milliseconds <= _MILLISECONDS_MAX:
-        return b"grpc-timeout: %dm\r\n" % milliseconds
-    return b"grpc-timeout: %dS\r\n" % min(int(timeout_s), _MILLISECONDS_MAX)

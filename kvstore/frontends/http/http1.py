@@ -1,0 +1,337 @@
+"""Parses HTTP/1 requests, whose headers `httptools` validates, and encodes HTTP/1 responses."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import secrets
+import time
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Any, Final
+
+from aiohttp import web
+from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
+from multidict import CIMultiDict
+
+from kvstore.base.bounded_cache import BoundedCache
+from kvstore.frontends.http.flow_control import SMALL_BYTES, Buffer, FlowControl
+from kvstore.frontends.http.headers import header_list
+from kvstore.frontends.http.messages import (
+    HEADERS_MAX,
+    LINE_BYTES_MAX,
+    METHOD_SYNTAX,
+    TARGET_SYNTAX,
+    WITHOUT_BODY,
+    BadRequestError,
+    Channel,
+    head_of,
+    header_line,
+    http_date,
+    quote_target,
+)
+
+HEAD_BYTES_MAX: Final = 256 * 1024
+"""Maximum size of a request line with its headers."""
+HEAD_END: Final = b"\r\n\r\n"
+CHUNKED: Final = -1
+
+_LINE: Final = re.compile(rf"({METHOD_SYNTAX}) +{TARGET_SYNTAX} +HTTP/([0-9])\.([0-9])")
+_LINE_START: Final = re.compile(rf"{METHOD_SYNTAX}(?: |\Z)".encode())
+_BARE_LINE_FEED: Final = re.compile(rb"\n(?<!\r\n)")
+_HIDDEN_FRAMING: Final = re.compile(
+    rb"\n(?<!\r\n)(?:content-length|transfer-encoding)", re.IGNORECASE
+)
+_SINGLETONS: Final = ("Host", "Transfer-Encoding")
+"""Of other headers, the first applies, as in Go. Terraform sends Content-Type twice."""
+_PER_REQUEST: Final = re.compile(
+    rb"\r\n(?:traceparent|tracestate|b3|baggage|x-amzn-trace-id|x-b3-[a-z]+|x-request-id):[^\r]*",
+    re.IGNORECASE,
+)
+"""Headers that differ in every request of a client or proxy, and that no handler reads."""
+_CACHED_HEAD_BYTES_MAX: Final = 512
+_CALLBACK_BODY_BYTES_MAX: Final = 4 * 1024
+_LOGIN: Final = re.compile(rb"authorization:|cookie:|sec-websocket-protocol:", re.IGNORECASE)
+_SALT: Final = secrets.token_bytes(16)
+_CHUNK_SIZE: Final = re.compile(rb"0*([0-9a-fA-F]{1,15})[ \t]*(?:;[\t -~\x80-\xff]*)?")
+_TRAILER: Final = re.compile(rb"[!-9;-~]+:[^\r\n\0]*")
+_LINES_PER_ITERATION: Final = 256
+
+
+def validate(start: bytes) -> None:
+    """Raises `BadRequestError` unless an incomplete head can still get a valid request line."""
+    line, is_complete, _ = start.partition(b"\n")
+    line = line.removesuffix(b"\r")
+    if is_complete or len(line) > LINE_BYTES_MAX or not _LINE_START.match(line):
+        parse_line(line)
+
+
+def parse_line(line: bytes) -> tuple[str, str, bool]:
+    """Returns the method, the path with its query, and whether the version is HTTP/1.0."""
+    if len(line) > LINE_BYTES_MAX:
+        raise BadRequestError(f"the request line exceeds {LINE_BYTES_MAX} bytes", 414)
+    if (found := _LINE.fullmatch(line.decode("latin-1"))) is None:
+        raise BadRequestError("invalid request line")
+    if found[3] != "1":
+        raise BadRequestError(f"cannot serve HTTP/{found[3]}.{found[4]}; use HTTP/1.1", 505)
+    return found[1], quote_target(found[2]), found[4] == "0"
+
+
+def _with_crlf(raw: bytes) -> bytes:
+    """Returns header lines, each after CRLF, although shell scripts often send only LF.
+
+    If a request has both, a proxy may have taken an LF for part of a value, and may disagree about
+    where the request ends. It is then the last one on its connection.
+    """
+    if raw.startswith(b"\r") and _BARE_LINE_FEED.search(raw):
+        if _HIDDEN_FRAMING.search(raw):
+            raise BadRequestError("the length of the body is ambiguous; end all lines with CRLF")
+        raw += b"\r\nConnection: close"
+    return _BARE_LINE_FEED.sub(b"\r\n", raw)
+
+
+class RequestHead:
+    """A request's headers. Requests with the same bytes share them, so do not modify them."""
+
+    __slots__ = ("body_bytes", "connection", "headers", "is_websocket", "key", "raw")
+
+    def __init__(self, raw: bytes) -> None:
+        """`raw` extends from the end of the request line up to the end of the last header."""
+        if raw.count(b"\n") > HEADERS_MAX:
+            raise BadRequestError(f"the request has more than {HEADERS_MAX} headers", 431)
+        raw = self.raw = _with_crlf(raw)
+        try:
+            HttpRequestParser(None).feed_data(b"PUT / HTTP/1.1%b\r\n\r\n" % raw)
+        except HttpParserUpgrade:
+            pass
+        except HttpParserError as error:
+            raise BadRequestError(str(error)) from None
+        lines = raw.decode(errors="surrogateescape").split("\r\n")[1:]
+        headers = self.headers = CIMultiDict[str]()
+        for line in lines:
+            name, _, value = line.partition(":")
+            if " " in name or "\t" in name or "\n" in value or "\r" in value:
+                raise BadRequestError("invalid header line")
+            headers.add(name, value.strip(" \t"))
+        for name in _SINGLETONS:
+            if len(headers.getall(name, ())) > 1:
+                raise BadRequestError(f"duplicate {name} header")
+        self.body_bytes = int(headers.get("Content-Length", "").lstrip("0") or 0)
+        """The length of the body, or `CHUNKED`."""
+        if (coding := headers.get("Transfer-Encoding")) is not None:
+            if coding.lower() != "chunked":
+                raise BadRequestError("unsupported Transfer-Encoding; use chunked", 501)
+            self.body_bytes = CHUNKED
+        self.connection = set(header_list(headers, "Connection").replace(",", " ").split())
+        self.is_websocket = (
+            headers.get("Upgrade", "").lower() == "websocket" and not self.body_bytes
+        )
+        self.key = b""
+        """Equal for equivalent headers, or empty if the response cannot be cached. It is a salted
+        hash, because a header can contain a password."""
+        is_plain = not ("Content-Encoding" in headers or "Expect" in headers)
+        is_short = 0 <= self.body_bytes <= _CALLBACK_BODY_BYTES_MAX
+        if is_plain and is_short and "close" not in self.connection:
+            self.key = blake2b(_PER_REQUEST.sub(b"", raw), digest_size=20, salt=_SALT).digest()
+
+
+_HEADS: Final[BoundedCache[bytes, RequestHead]] = BoundedCache(256)
+
+
+def parse_head(raw: bytes) -> RequestHead:
+    """Parses headers. Caches short ones, unless they can contain a password or a login.
+
+    Without the cache, Consul's `health` on new connections takes 1.19 times the CPU time on a
+    two-core host.
+    """
+    if (head := _HEADS.get(raw)) is None:
+        head = RequestHead(raw)
+        if len(raw) <= _CACHED_HEAD_BYTES_MAX and not _LOGIN.search(raw):
+            _HEADS.put(raw, head)
+    return head
+
+
+class Http1Channel(Channel):
+    """A connection with its unparsed input."""
+
+    def __init__(self, transport: FlowControl) -> None:
+        super().__init__(transport)
+        self.input = bytearray()
+        self.ended = self._is_full = False
+        self._arrival: asyncio.Future[None] | None = None
+
+    def send_continue(self) -> None:
+        """Requests the body, if the client waits for that."""
+        if self.owes_continue and not self.transport.is_closing():
+            self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        self.owes_continue = False
+
+    def feed(self, data: Buffer) -> None:
+        """Adds input, and wakes a handler that waits for it."""
+        self.input += data
+        if len(self.input) > HEAD_BYTES_MAX and not (self._is_full or self.ended):
+            self._is_full = True
+            self.transport.pause_reading()
+        if self._arrival is not None and not self._arrival.done():
+            self._arrival.set_result(None)
+
+    def take(self, size: int) -> bytes:
+        """Removes and returns up to `size` bytes."""
+        data = bytes(self.input if size >= len(self.input) else self.input[:size])
+        del self.input[:size]
+        if self._is_full and len(self.input) <= HEAD_BYTES_MAX and not self.ended:
+            self._is_full = False
+            self.transport.resume_reading()
+        return data
+
+    async def wait(self) -> None:
+        """Waits for more input."""
+        if self.ended:
+            raise BadRequestError("the request is incomplete")
+        self._arrival = asyncio.get_running_loop().create_future()
+        await self._arrival
+
+
+class Http1Body:
+    """Reads a request's body from its channel. Implements `Body`."""
+
+    __slots__ = ("_channel", "_lines", "_next_line", "left")
+
+    def __init__(self, channel: Http1Channel, length: int) -> None:
+        self._channel = channel
+        self.left = 0 if length == CHUNKED else length
+        """The unread bytes of the body, or of the current chunk."""
+        self._next_line = "size" if length == CHUNKED else ""
+        self._lines = 0
+
+    @property
+    def is_unread(self) -> bool:
+        """Whether a part of the body has yet to be taken from the channel."""
+        return self.left > 0 or not self.is_eof()
+
+    def is_eof(self) -> bool:
+        return not self._next_line and self.left <= len(self._channel.input)
+
+    def read_nowait(self) -> bytes:
+        self._channel.send_continue()
+        data = self._channel.take(self.left)
+        self.left -= len(data)
+        return data
+
+    async def readany(self) -> bytes:
+        self._channel.send_continue()
+        while self._next_line and not self.left:
+            await self._read_line()
+        while self.left and not self._channel.input:
+            await self._channel.wait()
+        return self.read_nowait()
+
+    async def _read_line(self) -> None:
+        """Reads a chunk's size, the end of a chunk, or a trailer. An invalid line stays unread."""
+        channel = self._channel
+        self._lines += 1
+        if not self._lines % _LINES_PER_ITERATION:
+            await asyncio.sleep(0)
+        while (end := channel.input.find(b"\n", 0, LINE_BYTES_MAX)) < 0:
+            if len(channel.input) >= LINE_BYTES_MAX:
+                raise BadRequestError("invalid chunk")
+            await channel.wait()
+        line = bytes(channel.input[: end + 1]).removesuffix(b"\r\n")
+        if self._next_line == "size" and (size := _CHUNK_SIZE.fullmatch(line)):
+            self.left = int(size[1], 16)
+            self._next_line = "end" if self.left else "trailer"
+        elif self._next_line != "size" and not line:
+            self._next_line = "size" if self._next_line == "end" else ""
+        elif self._next_line != "trailer" or not _TRAILER.fullmatch(line):
+            raise BadRequestError("invalid chunk")
+        channel.take(end + 1)
+
+
+class Http1Writer:
+    """Encodes the response to one request. Implements `ResponseWriter`."""
+
+    __slots__ = ("_channel", "_is_old", "_method", "head", "keep_alive", "unsent")
+
+    def __init__(self, channel: Http1Channel, head: RequestHead, method: str, is_old: bool) -> None:
+        """`is_old` is whether the request's version is HTTP/1.0."""
+        self._channel = channel
+        self._method = method
+        self._is_old = is_old
+        self.keep_alive = "close" not in head.connection
+        if is_old:
+            self.keep_alive &= "keep-alive" in head.connection and head.body_bytes != CHUNKED
+        self.head = b""
+        """The result of `encode_head`."""
+        self.unsent: int | None = 0
+        """What a streamed response still has to send: a length, `CHUNKED`, or None if unknown."""
+
+    def encode_head(self, response: Any, length: int | None) -> bytes:
+        """Returns the status line and the headers, for `send`, and sets `unsent`."""
+        status, headers, fixed = head_of(response, length, self._method)
+        is_old = self._is_old
+        if status in WITHOUT_BODY:
+            length = 0
+        elif length is None and is_old:
+            self.keep_alive = False
+        elif length is None:
+            length, headers["Transfer-Encoding"] = CHUNKED, "chunked"
+        if self._channel.owes_continue:  # the client may or may not send the body now
+            self.keep_alive = self._channel.owes_continue = False
+        if self.keep_alive == is_old:
+            headers["Connection"] = "keep-alive" if is_old else "close"
+        parts = [_status_line(status, is_old), fixed]
+        parts += [header_line(name, value) for name, value in headers.items()]
+        self.unsent = 0 if self._method == "HEAD" else length
+        self.head = "".join(parts).encode("utf-8", "surrogateescape")
+        return self.head
+
+    def start(self, response: Any, length: int | None) -> None:
+        channel = self._channel
+        channel.send_continue()  # the handler may read the body while it responds
+        channel.transport.cork()  # a short stream is complete within this event loop iteration
+        send(channel.transport, self.encode_head(response, length), b"")
+
+    async def write(self, data: bytes | bytearray) -> None:
+        channel = self._channel
+        if channel.transport.is_closing():
+            raise ConnectionResetError("the client has disconnected")
+        if self.unsent == CHUNKED:
+            data = data and b"%x\r\n%b\r\n" % (len(data), bytes(data))
+        elif self.unsent is not None:
+            data = data[: self.unsent]
+            self.unsent -= len(data)
+        if data:
+            channel.transport.write(data)
+        if channel.writable is not None:
+            await channel.writable.wait()
+
+
+def send_error(transport: asyncio.WriteTransport, error: BadRequestError) -> None:
+    """Writes the response to a malformed request, which is the last one on its connection."""
+    response = error.response()
+    body = response.body or b""
+    lines = {**response.headers, "Connection": "close", "Content-Length": str(len(body))}
+    parts = [header_line(name, value) for name, value in lines.items()]
+    send(transport, (_status_line(error.status, False) + "".join(parts)).encode(), body)
+
+
+def send(transport: asyncio.WriteTransport, head: bytes, body: bytes | bytearray) -> None:
+    """Writes a response with the current date. A large body is not copied."""
+    if transport.is_closing():
+        return
+    date = _date_line(int(time.time()))
+    if len(body) <= SMALL_BYTES:
+        transport.write(b"".join((head, date, body)))
+    else:
+        transport.write(head + date)
+        transport.write(body)
+
+
+@lru_cache
+def _status_line(status: int, is_old: bool) -> str:
+    return f"HTTP/1.{0 if is_old else 1} {status} {web.Response(status=status).reason}"
+
+
+@lru_cache(maxsize=1)
+def _date_line(second: int) -> bytes:
+    return f"\r\nDate: {http_date(second)}\r\n\r\n".encode()

@@ -1,0 +1,228 @@
+"""Serves a request that has arrived on an HTTP/2 stream of the client port.
+
+The gRPC server owns the connection, and has checked the header fields against HTTP/2's rules. The
+handler gets the same `Request` as over HTTP/1, within the same limits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import time
+from contextvars import Context
+from typing import Any, Final, cast
+
+from aiohttp import HttpVersion
+from multidict import CIMultiDict
+
+from kvstore.frontends.grpc.http2.headers import Field
+from kvstore.frontends.grpc.http2.http_stream import HttpStream
+from kvstore.frontends.http.flow_control import FlowControl
+from kvstore.frontends.http.messages import (
+    HEADERS_MAX,
+    LINE_BYTES_MAX,
+    METHOD_SYNTAX,
+    TARGET_SYNTAX,
+    WITHOUT_BODY,
+    BadRequestError,
+    Channel,
+    Request,
+    check_header,
+    head_of,
+    header_pairs,
+    http_date,
+    quote_target,
+)
+from kvstore.frontends.http.site import Site
+
+_LOG = logging.getLogger(__name__)
+
+_VERSION: Final = HttpVersion(2, 0)
+_METHOD: Final = re.compile(METHOD_SYNTAX)
+_TARGET: Final = re.compile(TARGET_SYNTAX)
+_CONTROL_CHARACTER: Final = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
+
+
+def _method_and_target(pseudo: dict[bytes, bytes]) -> tuple[str, str]:
+    """Returns the method, and the path with its query. Raises `BadRequestError`."""
+    method = pseudo[b":method"].decode("latin-1")
+    path = pseudo[b":path"].decode("latin-1").replace(" ", "%20")
+    if len(path) > LINE_BYTES_MAX:
+        raise BadRequestError(f"the path exceeds {LINE_BYTES_MAX} bytes", 414)
+    if not _METHOD.fullmatch(method):
+        raise BadRequestError("invalid method")
+    if (found := _TARGET.fullmatch(path)) is None:
+        raise BadRequestError("invalid path")
+    return method, quote_target(found[1])
+
+
+def _headers(fields: list[Field]) -> CIMultiDict[str]:
+    """Returns the headers, in which `:authority` replaces Host. Raises `BadRequestError`."""
+    if len(fields) > HEADERS_MAX:
+        raise BadRequestError(f"the request has more than {HEADERS_MAX} headers", 431)
+    headers = CIMultiDict[str]()
+    for name, value in fields:
+        if _CONTROL_CHARACTER.search(value):
+            raise BadRequestError(f"invalid character in the {name.decode()} header")
+        if name == b":authority" or not name.startswith(b":"):
+            headers.add(name.decode(), value.decode(errors="surrogateescape").strip(" \t"))
+    if ":authority" in headers:
+        headers["host"] = headers.pop(":authority")
+    if "host" not in headers:
+        raise BadRequestError("the :authority header is missing")
+    if len(headers.getall("host")) > 1:
+        raise BadRequestError("duplicate Host header")
+    if "cookie" in headers:  # HTTP/2 may split it into several fields
+        headers["cookie"] = "; ".join(headers.getall("cookie"))
+    return headers
+
+
+def _send_continue(channel: Channel, stream: HttpStream) -> None:
+    """Requests the body, if the client waits for that."""
+    if channel.owes_continue:
+        channel.owes_continue = False
+        stream.send_headers(100, [])
+
+
+class Http2Body:
+    """Reads a request's body from its stream. Implements `Body`."""
+
+    def __init__(self, channel: Channel, stream: HttpStream) -> None:
+        self._channel = channel
+        self._stream = stream
+
+    def is_eof(self) -> bool:
+        return self._stream.has_whole_body
+
+    def read_nowait(self) -> bytes:
+        _send_continue(self._channel, self._stream)
+        return self._stream.read()
+
+    async def readany(self) -> bytes:
+        while not (data := self.read_nowait()) and not self.is_eof():
+            await self._stream.wait()
+        return data
+
+
+class Http2Writer:
+    """Sends a response on its stream. Implements `ResponseWriter`."""
+
+    def __init__(self, channel: Channel, stream: HttpStream, method: str) -> None:
+        self._channel = channel
+        self._stream = stream
+        self._method = method
+        self._unsent: int | None = None
+        """The bytes that the body still lacks, or None if its length is unknown."""
+
+    def send(self, response: Any) -> None:
+        """Sends a whole response."""
+        body = getattr(response, "body", None) or b""
+        self._send_head(response, len(body))
+        self._write(body)
+        self.end()
+
+    def start(self, response: Any, length: int | None) -> None:
+        _send_continue(self._channel, self._stream)
+        self._send_head(response, length)
+        if self._unsent == 0:
+            self.end()
+
+    async def write(self, data: bytes | bytearray) -> None:
+        if self._channel.transport.is_closing():
+            raise ConnectionResetError("the client has disconnected")
+        self._write(data)
+        if self._channel.writable is not None:
+            await self._channel.writable.wait()
+
+    def end(self) -> None:
+        """Ends the response, or resets the stream if the body lacks a part of its length."""
+        self._stream.is_complete = not self._unsent
+        self._channel.transport.close()
+
+    def _send_head(self, response: Any, length: int | None) -> None:
+        status, headers, fixed = head_of(response, length, self._method)
+        headers["Date"] = http_date(int(time.time()))
+        fields: list[Field] = []
+        for name, value in [*header_pairs(fixed), *headers.items()]:
+            check_header(name, value)
+            fields.append((name.lower().encode(), value.encode("utf-8", "surrogateescape").strip()))
+        self._stream.send_headers(status, fields)
+        self._unsent = 0 if self._method == "HEAD" or status in WITHOUT_BODY else length
+
+    def _write(self, data: bytes | bytearray) -> None:
+        if self._unsent is not None:
+            data = data if len(data) <= self._unsent else data[: self._unsent]
+            self._unsent -= len(data)
+        if data:
+            self._channel.transport.write(data)
+
+
+class Http2Protocol(asyncio.Protocol):
+    """Runs the handler of one stream in a task, which is canceled if the stream is reset."""
+
+    def __init__(self, site: Site, stream: HttpStream) -> None:
+        self._site = site
+        self._stream = stream
+        self.task: asyncio.Task[None] | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._channel = Channel(cast("FlowControl", transport))
+        if self._site.fast.closed:
+            self.close()
+            return
+        self._site.connections.add(self)
+        # The current context may be that of another request, with its principal.
+        self.task = asyncio.create_task(self._run(), context=Context())
+
+    def connection_lost(self, exc: Any) -> None:
+        self._site.connections.discard(self)
+        task, self.task = self.task, None
+        if task is not None:
+            task.cancel()
+
+    def pause_writing(self) -> None:
+        self._channel.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._channel.resume_writing()
+
+    def close(self) -> None:
+        """Ends the stream, with a reset unless its response is complete."""
+        self._channel.transport.close()
+
+    async def _run(self) -> None:
+        try:
+            if not self._stream.is_closing():
+                await self._serve()
+        except asyncio.CancelledError:
+            # A canceled task keeps its traceback, in which `asyncio.timeout` refers to the task.
+            pass
+        except Exception:
+            _LOG.exception("cannot send an HTTP response; please report this error")
+        finally:
+            self.task = None
+            self.close()
+
+    async def _serve(self) -> None:
+        channel, stream = self._channel, self._stream
+        pseudo = {name: value for name, value in stream.fields if name.startswith(b":")}
+        writer = Http2Writer(channel, stream, pseudo[b":method"].decode("latin-1"))
+        try:
+            method, target = _method_and_target(pseudo)
+            headers = _headers(stream.fields)
+        except BadRequestError as error:
+            writer.send(error.response())
+            return
+        length = None if stream.content_length < 0 else stream.content_length
+        body = Http2Body(channel, stream)
+        request = Request(
+            self._site.app, channel, method, target, _VERSION, headers, length, body, writer
+        )
+        response = await self._site.respond(request)
+        if response is None:
+            return
+        if request.is_responding:
+            writer.end()
+        else:
+            writer.send(response)
