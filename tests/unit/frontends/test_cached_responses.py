@@ -8,7 +8,7 @@ import random
 import socket
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -79,6 +79,18 @@ CALLS = (
 )
 
 
+def without_cache() -> AbstractContextManager[Any]:
+    """Returns a context in which the registry's response cache is neither used nor changed."""
+
+    async def load(_self: Any, _key: Any, _depends_on: Any, build: Any, _size: int = 0) -> Any:
+        return (await build())[0]
+
+    def nothing(*_: Any) -> None:
+        return None
+
+    return mock.patch.multiple(CacheSection, get=nothing, put=nothing, load=load)
+
+
 class Member:
     """One member with all read APIs."""
 
@@ -114,14 +126,7 @@ class Member:
 
     async def read_uncached(self, target: Any, token: str) -> tuple[Any, ...]:
         """Reads without using or changing the cache. A unique header avoids the HTTP fast path."""
-
-        async def load(_self: Any, _key: Any, _depends_on: Any, build: Any, _size: int = 0) -> Any:
-            return (await build())[0]
-
-        def nothing(*_: Any) -> None:
-            return None
-
-        with mock.patch.multiple(CacheSection, get=nothing, put=nothing, load=load):
+        with without_cache():
             return await self.read(target, token, Unique=str(next(self._unique)))
 
     async def call(self, method: str, request: Any, token: str) -> Any:
