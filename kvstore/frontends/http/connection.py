@@ -69,10 +69,6 @@ def _flush_all(connections: list[HttpConnection]) -> None:
         each.flush()
 
 
-def _body_of(request: Request) -> Http1Body:
-    return cast("Http1Body", request.content)
-
-
 class HttpConnection(asyncio.Protocol):
     """One client's connection."""
 
@@ -103,6 +99,8 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("FlowControl", transport)
         self._channel = Http1Channel(self._transport)
+        self._body = Http1Body(self._channel, 0)
+        """The body of the latest request."""
         self._reservation.client = self._channel.client
         self._site.connections.add(self)
         self._idle_since = self._loop.time()
@@ -183,7 +181,7 @@ class HttpConnection(asyncio.Protocol):
         The body of a write is charged when it is read.
         """
         request = self._request
-        is_body = request is not None and request.method != "GET" and _body_of(request).is_unread
+        is_body = request is not None and request.method != "GET" and self._body.is_unread
         size = self._head_bytes + (0 if is_body else len(self._channel.input))
         try:
             self._reservation.resize(size)
@@ -306,11 +304,12 @@ class HttpConnection(asyncio.Protocol):
             self._idle_since = self._loop.time()
 
     def _new_request(self) -> Request:
-        """Returns the request whose head was read last. Raises `BadRequestError`."""
+        """Starts the request whose head was read last. Raises `BadRequestError`."""
         channel, head = self._channel, self._head
         method, target, is_old = parse_line(self._line)
         if not is_old and "Host" not in head.headers:
             raise BadRequestError("the Host header is missing")
+        self._body = Http1Body(channel, head.body_bytes)
         return Request(
             self._site.app,
             channel,
@@ -319,7 +318,7 @@ class HttpConnection(asyncio.Protocol):
             HttpVersion10 if is_old else HttpVersion11,
             head.headers,
             None if head.body_bytes == CHUNKED else head.body_bytes,
-            Http1Body(channel, head.body_bytes),
+            self._body,
             Http1Writer(channel, head, method, is_old),
         )
 
@@ -346,7 +345,7 @@ class HttpConnection(asyncio.Protocol):
             if response is None:
                 return
             is_reusable = self._finish(request, response)
-            if _body_of(request).is_unread:
+            if self._body.is_unread:
                 public = cast("web.Request", request)
                 is_reusable &= await discard_body(public, self._context.linger_s)
         except asyncio.CancelledError:
