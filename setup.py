@@ -30,7 +30,7 @@ COMPILED = {
     "kvstore/store/storage/lmdb": "txn checksummed commit_guard commit_pages page_checksums "
     "page_format branch_cache leaf_nodes bulk_scan pages",
     "kvstore/store/storage/wal": "log format index writer",
-    "kvstore/store/statemachine": "apply batch command cost estimates write_txn prediction "
+    "kvstore/store/statemachine": "apply batch command cost estimates write_txn named_keys "
     "handlers change_journal leases machine mvcc results tables txn wire",
     "kvstore/store/statemachine/compaction": "sweep key_sweep dead_ranges overwritten",
     "kvstore/store/statemachine/reads": "folder_cache key_counts range_cache ranges view",
@@ -39,10 +39,11 @@ COMPILED = {
     "transaction",
     "kvstore/store/backup": "bbolt_pages buckets",
     "kvstore/store/watch": "events hub index",
-    "kvstore/store/member": "results applier loop core peer_rpc callbacks stages worker log_memory",
+    "kvstore/store/member": "results applier loop core peer_rpc callbacks stages worker "
+    "log_memory observers",
     "kvstore/store/member/reads": "read_rounds read_jobs",
-    "kvstore/store/member/replication": "commit_notices deferred_sender",
-    "kvstore/store/member/writes": "early_responses proposals",
+    "kvstore/store/member/replication": "deferred_sender",
+    "kvstore/store/member/writes": "proposals",
     "kvstore/store/member/leases": "calls lessor pending_renewals stalls",
     "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",

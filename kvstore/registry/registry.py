@@ -33,7 +33,7 @@ class Registry:
         self.history = History(member)
         self._expiry = ExpiryManager(member, self.catalog)
         self.service = RegistryService(member, self.catalog, self.history)
-        # Hooks that the member calls (see `kvstore.store.member.roles.Overlay`).
+        # Hooks that the member calls (see `kvstore.store.member.observers.Overlay`).
         self.changed = self.catalog.changed
         self.members_changed = self.catalog.members_changed
         self.leadership_changed = self._expiry.leadership_changed

@@ -113,8 +113,8 @@ def test_caches_and_watchers_reload(restored):
 def test_blocking_queries_return_the_restored_state(restored):
     """Their wait would exceed the test's timeout."""
     query = f"index={restored.consul_index}&wait=10m"
-    assert restored.node.consul("GET", f"kv/config?{query}")[0]["Value"] == "c2F2ZWQ="
-    assert restored.node.consul("GET", f"health/service/db?{query}") == []
+    assert restored.member.consul("GET", f"kv/config?{query}")[0]["Value"] == "c2F2ZWQ="
+    assert restored.member.consul("GET", f"health/service/db?{query}") == []
 
 
 def test_owner_registers_again_with_its_current_data(restored):

@@ -155,7 +155,6 @@ _RARE: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("kvstore.store.member.data.snapshot_sender.SNAPSHOT_SEND_RETRY_S", (0.1,)),
     ("kvstore.store.member.applier.APPLY_BATCH_ENTRIES", (1, 4)),
     ("kvstore.store.member.applier.APPLY_SLICE_OPERATIONS", (1, 2)),
-    ("kvstore.store.member.applier.PREDICT_AFTER_SLICES", (0,)),
     ("kvstore.store.member.applier.LONG_BATCH_SLICES", (2,)),
     ("kvstore.store.peers.snapshot_transfer.CHUNK_BYTES", (512, 4096)),
     ("kvstore.store.member.runtime.SWEEP_SLICE_REVISIONS", (1, 7)),

@@ -290,11 +290,12 @@ class Process:
             self.world.fire("empty disk taken back")
         core, world = runtime.core, self.world
         applier = core.applier
-        finish, installed = applier._finish, core.installed
+        finish, installed = applier._complete, core.installed
 
         def finished(batch: Any) -> None:
             entries = applier._entries
             world.note_changes(self, batch.changes)
+            world.notify("completing", self, bool(batch.changes or batch.overflowed))
             finish(batch)
             world.note_members(self, core.machine)
             world.log(f"{self.name} applied {entries[-1].index} revision {core.machine.revision}")
@@ -311,7 +312,8 @@ class Process:
 
         self._note_space(runtime.disk_monitor)
         self._time_slices(applier)
-        applier._finish = finished  # type: ignore[method-assign]
+        self._note_completions(core)
+        applier._complete = finished  # type: ignore[method-assign]
         core.installed = replaced  # type: ignore[method-assign]
         start = runtime.opened.start
         world.log(
@@ -323,6 +325,21 @@ class Process:
             world.fire("repair from peers")
         world.note_state(self, core.machine)
         world.notify("started", self)
+
+    def _note_completions(self, core: Any) -> None:
+        """Reports each notification of the observers, and each result that a proposer gets."""
+        world, wait = self.world, core.proposals.wait
+
+        def wait_and_report(request_id: int, done: Any, *more: Any) -> Any:
+            def respond(result: Any, error: Any) -> None:
+                if result is not None:
+                    world.notify("responded", self, result)
+                done(result, error)
+
+            return wait(request_id, respond, *more)
+
+        core.proposals.wait = wait_and_report
+        core.observers.subscribe(lambda _changes: world.notify("observed", self))
 
     def _time_slices(self, applier: Applier) -> None:
         """Lets apply slices run out of time at random, because the clock stands still during an

@@ -55,7 +55,6 @@ class ZooKeeperServer:
         tree, settings = self.tree, self.settings
         tree.on_session = self._session_changed
         tree.on_caught_up = self._resume
-        tree.is_watched = lambda: self.watches.count > 0
         tree.subscribe(self._deliver, self.watches.may_trigger)
         is_secured = settings.sasl_passwords or settings.required_schemes or settings.super_users
         tree.start(with_security=bool(is_secured))
@@ -110,7 +109,6 @@ class ZooKeeperServer:
         ]
         if not triggered:
             return
-        self._member.kv.watches.has_notified = True
         with self._member.machine.peek() as view:
             tree = TreeView(view, self.tree.prefix)
             # A multi can have thousands of events with one long ACL.

@@ -75,8 +75,6 @@ class Tree:
         self.on_caught_up: Callable[[], None] = lambda: None
         self.on_session: Callable[[int, int, bool], None] = lambda _id, _revision, _ended: None
         """Called when a session is opened, moves or ends."""
-        self.is_watched: Callable[[], bool] = lambda: True
-        """Returns whether a client waits for changes, so that a follower must not delay them."""
         self.keys = Keys(prefix)
         self._subscribers: list[tuple[Subscriber, Callable[[str], bool]]] = []
         self._enabled = asyncio.Event()
@@ -93,7 +91,7 @@ class Tree:
         """Starts publishing changes, and enables the features in the background."""
         self.revision = self.member.revision
         # No prefix, because all changes advance `revision`.
-        self._unsubscribe = self.member.kv.subscribe(self._changed, is_watched=self.is_watched)
+        self._unsubscribe = self.member.kv.subscribe(self._changed)
         self._tasks.add(asyncio.create_task(self._enable(with_security)))
 
     async def stop(self) -> None:

@@ -312,9 +312,6 @@ class MethodTable:
         """Total size of the request messages of all methods."""
         self.sent_bytes = 0
         """Total size of the response messages of all methods."""
-        self.writers: list[Callable[[], None]] = []
-        """Flush callbacks of transports that batch responses until the end of the event loop
-        iteration."""
         self.traffic: list[Callable[[], dict[object, tuple[str, int, int]]]] = []
         """Per transport, returns each connection's peer, requests started and frames sent."""
         self.authenticate: Callable[[Any], None] = _allow_all
@@ -329,11 +326,6 @@ class MethodTable:
         """Enables latency histograms for all methods."""
         for method in self:
             method.durations = FastHistogram(_DURATION_BOUNDS_S)
-
-    def flush_responses(self) -> None:
-        """Flushes the responses batched so far, for use during a long event loop iteration."""
-        for write in self.writers:
-            write()
 
     def unary(self, path: str, handler: UnaryHandler) -> None:
         """Adds a unary method; `path` is the literal HTTP/2 `:path`."""

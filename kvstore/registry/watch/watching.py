@@ -53,7 +53,6 @@ class WatchManager:
             self._recent.extend(deltas)
             while len(self._recent) > limits.RECENT_DELTAS:
                 self._recent_after = self._recent.popleft().revision
-        self._member.kv.watches.has_notified |= bool(self._feeds)
         newer, self._newer = self._newer, asyncio.Event()
         newer.set()
 

@@ -10,14 +10,13 @@ same core.
     tick()            ──►                    │                            then persisted()
     persisted()       ──►                    ▼                   snapshot_targets: create, send
                               committed entries, reads
-                              apply_slice() ─┴─► machine ─► responses, watchers, leases
+                              apply_slice() ─┴─► machine ─► observers, responses, watchers
 
 Rules:
 1. Raft withholds votes and acknowledgments until `persisted` is called.
 2. At most one WAL write is in flight, and entries that arrive meanwhile form the next one. On the
    leader, client writes wait for it too, so each WAL write yields one append per follower.
-3. Only the proposing member responds to an entry, once it has applied it. (After a slow entry, some
-   responses are sent on commit; see `early_responses`.)
+3. Only the proposing member responds to an entry, once it has applied it.
 4. The commit index is persisted with the next entries, not on its own, unless it covers a
    membership change. After a crash, the store's applied index is more recent anyway.
 5. The state and the applied index change in one transaction. Raft is notified only afterwards.
@@ -54,6 +53,7 @@ from kvstore.store.member.leases.lessor import Lessor
 from kvstore.store.member.leases.stalls import StallHistory
 from kvstore.store.member.limits import MAX_APPLY_LAG_ENTRIES
 from kvstore.store.member.log_memory import LogMemory
+from kvstore.store.member.observers import Observers
 from kvstore.store.member.reads.read_jobs import Read, ReadJobs
 from kvstore.store.member.reads.read_rounds import ReadRounds
 from kvstore.store.member.stages import StageRecorder
@@ -108,8 +108,13 @@ class MemberCore:
         catchup_entries: int,
         wall_s: Callable[[], float] = lambda: 0.0,
         lease_checkpoints: bool = False,
+        on_members: Callable[[], None] = lambda: None,
+        call_from_thread: Callable[[Callable[[], None]], None] | None = None,
     ) -> None:
-        """`wall_s` returns Unix time, for the journal and to detect a suspended host."""
+        """`wall_s` returns Unix time, for the journal and to detect a suspended host.
+        `on_members` is called when the members change. See `Applier` for `call_from_thread`."""
+        self._on_members = on_members
+        self.observers = Observers()
         self._wall_s = wall_s
         self.member_id = member_id
         self.raft = raft
@@ -123,6 +128,7 @@ class MemberCore:
             lambda id_: id_ in self.applier.machine.leases,
             self._is_renewable,
             timing.election_s,
+            self.observers,
             self.stalls,
         )
         self._countdown = CheckpointCountdown(clock)
@@ -136,12 +142,14 @@ class MemberCore:
             proposals=self.proposals,
             lessor=self.lessor,
             countdown=self._countdown,
+            observers=self.observers,
             hub=hub,
             log_memory=self.log_memory,
             clock=clock,
             term=lambda: self.term,
-            on_members=lambda: self.on_members(),
+            on_members=on_members,
             on_removed=self._mark_removed,
+            call_from_thread=call_from_thread,
         )
         self.persisting: Persist | None = None
         self.term = raft.term
@@ -155,9 +163,6 @@ class MemberCore:
         self.failed_proposals = 0
         self.removed = False
         """Whether the entry that removes this member has been applied."""
-        self.on_members: Callable[[], None] = lambda: None
-        self.on_leadership: Callable[[bool], None] = lambda _leads: None
-        """Called when this member gains (True) or loses (False) leadership."""
         self.recorder: StageRecorder | None = None  # set while tracing is enabled
         self.expirer = LeaseExpirer(
             self.lessor, partial(self._write_as_leader, CommandKind.LEASE_EXPIRE), wall_s
@@ -211,7 +216,7 @@ class MemberCore:
     @property
     def is_applying_backlog(self) -> bool:
         """Whether so many committed entries are not applied yet that writes are rejected."""
-        return self.raft.commit_index - self.applier.settled_index > MAX_APPLY_LAG_ENTRIES
+        return self.raft.commit_index - self.applier.applied_index > MAX_APPLY_LAG_ENTRIES
 
     @property
     def has_work(self) -> bool:
@@ -465,7 +470,7 @@ class MemberCore:
         assert machine.applied_index >= persist.snapshot.index, "an older state was installed"
         self.lessor.demote()
         self.resume(machine)
-        self.on_members()
+        self._on_members()
         self._unwritten = self.hard_state != self.hard_state_after_snapshot(persist)
         return self._encode_log(persist.entries) if persist.entries else None
 
@@ -638,11 +643,11 @@ class MemberCore:
             self.stalls.reset(now)
             leases = self.machine.leases
             self.lessor.promote(((id_, lease.ttl_s) for id_, lease in leases.items()), now)
-            self.on_leadership(True)
+            self.observers.leadership_changed(True)
         elif was_leader and not self.is_leader:
             _LOG.info("lost leadership in term %d", self.term)
             self.lessor.demote()
-            self.on_leadership(False)
+            self.observers.leadership_changed(False)
             for ready in list(self._confirming):
                 self._finish_confirming(ready, NOT_PRIMARY_LESSOR)
 

@@ -24,13 +24,14 @@ from kvstore.store.member.limits import (
     LARGE_RESPONSE_BYTES,
     MAX_STREAM_CHUNK_KEYS,
 )
+from kvstore.store.member.observers import ChangeCallback
 from kvstore.store.member.reads.metered_read import MeteredRead, read_metered
 from kvstore.store.member.reads.read_jobs import Caller, Read, Reading
 from kvstore.store.member.results import BatchResult, ReadResult, decode_batch_result
 from kvstore.store.member.roles import StateReader, WritingMember
 from kvstore.store.member.runtime import MemberRuntime
 from kvstore.store.member.users import Users, is_denied
-from kvstore.store.statemachine import MEMBER, Change, Job, Principal, StateView
+from kvstore.store.statemachine import MEMBER, Job, Principal, StateView
 from kvstore.store.statemachine.batch import largest, with_final_ttls
 from kvstore.store.statemachine.command import BatchItem, CommandKind, batch_payload
 from kvstore.store.statemachine.limits import SLICE_BYTES
@@ -68,22 +69,10 @@ class KeyValues:
         """Whether reads wait, because the store is being replaced."""
         return self._core.jobs.paused
 
-    def subscribe(
-        self,
-        callback: Callable[[Sequence[Change] | None], None],
-        *prefixes: bytes,
-        is_watched: Callable[[], bool] = lambda: True,
-    ) -> Callable[[], None]:
+    def subscribe(self, callback: ChangeCallback, *prefixes: bytes) -> Callable[[], None]:
         """Passes the changes under `prefixes`, or all changes, to `callback`. Returns a function
-        that ends the subscription.
-
-        The contract of `Overlay.changed` applies. While `is_watched`, the subscription counts as a
-        watcher, so a follower applies entries without delay. With `prefixes`, `callback` also
-        receives None for more than OBSERVED_CHANGES_MAX changes.
-        """
-        observers = self._core.applier.observers
-        observers.append(subscription := (callback, prefixes, is_watched))
-        return partial(observers.remove, subscription)
+        that ends the subscription. See `Observers.subscribe`."""
+        return self._core.observers.subscribe(callback, prefixes)
 
     def read[T](
         self,
@@ -330,14 +319,6 @@ class KeyValues:
         return await awaited(
             lambda done: self.write_batch(items, done, if_term=if_term, principal=principal)
         )
-
-    def enable_early_responses(self, flush_responses: Callable[[], None]) -> None:
-        """Enables responding to an isolated simple put before it is applied.
-
-        `flush_responses` must flush pending responses immediately. The put is applied before any
-        other request is processed, so clients cannot observe the difference.
-        """
-        self._core.applier.flush_responses = flush_responses
 
 
 class ElectionRetry:

@@ -10,25 +10,12 @@ REQUEST_TIMEOUT_BASE_S = 5.0
 """The request timeout is this plus two election timeouts (7 s by default, as in etcd)."""
 
 MAX_APPLY_LAG_ENTRIES = 5_000
-"""Writes are rejected while this many committed entries are neither applied nor predicted."""
-
-MAX_PREDICTED_ENTRIES = 50_000
-MAX_PREDICTED_BYTES = 64 * 1024**2
-"""Limits on the entries that get an early response during a long apply: about a second's worth."""
-
-PREDICT_AFTER_SLICES = 2
-"""The number of slices of a batch after which the results of later entries are predicted."""
-
-EARLY_RESPONSE_ENTRIES = 4
-"""The maximum number of queued entries for which simple puts get a response before the apply."""
+"""Writes are rejected while this many committed entries are not applied yet."""
 
 LONG_BATCH_SLICES = 8
 """The number of slices after which a batch is restarted so that it can commit in a thread. Up to
 this size (4,096 keys), a commit takes about 10 ms."""
 
-NOTICE_DELAY_S = 0.005
-"""While writes are closer together than this, commit notices are piggybacked on the next append.
-The last notice is delayed by at most twice this interval."""
 FOLLOWER_ACTIVE_S = 0.05
 """The period after a forwarded read during which a follower gets messages without delay. It is
 short, so that occasional reads, such as logins and health probes, do not slow down all writes."""
@@ -37,9 +24,6 @@ DEFERRED_SEND_DELAY_S = 0.005
 DEFERRED_SEND_BYTES = 64 * 1024
 """Under load, messages to followers outside the fastest quorum are batched for this long, or up to
 this size."""
-
-APPLY_DELAY_S = 0.005
-"""The delay with which a follower batches applies if no client or watcher is waiting for them."""
 
 LEARNER_FAN_OUT = 10
 """The fan-out of the learner relay tree, for the leader and for each learner."""

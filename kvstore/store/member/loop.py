@@ -27,20 +27,17 @@ from kvstore.errors import LEADER_CHANGED, EtcdError
 from kvstore.store.member.core import MemberCore, Work
 from kvstore.store.member.errors import StopKind, StopReason
 from kvstore.store.member.limits import (
-    APPLY_DELAY_S,
-    FOLLOWER_ACTIVE_S,
     LEARNER_ROUND_INTERVAL_S,
     LEARNERS_PER_ROUND,
     LOOP_STALL_S,
 )
-from kvstore.store.member.replication.commit_notices import CommitNotifier
 from kvstore.store.member.replication.deferred_sender import DeferredSender
 from kvstore.store.member.worker import Worker
 from kvstore.store.statemachine.command import UnknownCommandError
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
 from kvstore.store.storage.wal.log import Wal, WalBatch
 from raft.errors import LogLost
-from raft.messages import Append, AppendReply, CommitNotice, Message
+from raft.messages import Append, AppendReply, Message
 from raft.node import Persist
 from raft.types import Entry, Fetch
 
@@ -105,9 +102,7 @@ class MemberLoop:
         self._fail = fail
         self._fsync = fsync
         self._loop = asyncio.get_running_loop()
-        self._notifier = CommitNotifier(self._loop, delegate.send, core.raft.forwarded_index)
-        self._deferred = DeferredSender(self._loop, self._notifier.send, self._notifier)
-        core.applier.on_loop = self._from_thread
+        self._deferred = DeferredSender(self._loop, delegate.send, core.raft.forwarded_index)
         self.on_turn: Callable[[], None] = lambda: None
         """Called in every turn, after Raft has run."""
         # Scheduling state.
@@ -119,14 +114,6 @@ class MemberLoop:
         self._turning = False
         self._wrote_entries = 0
         """The number of entries in the last WAL write. 1 means that writes arrive one at a time."""
-        self._late_notices: list[CommitNotice] = []
-        """This turn's commit notices, which are sent after its apply."""
-        self._stored = False
-        """Whether a WAL write has completed since the last turn."""
-        self._apply_due = False
-        """Whether committed entries have waited for `APPLY_DELAY_S` or are being applied."""
-        self._announce_at = 0.0
-        """The earliest time for the next read of `_announce_watchers`."""
         self._leases_at = math.inf
         """The time for which the timer of `_wake_for_leases` is set."""
         self._timers: dict[str, asyncio.TimerHandle] = {}
@@ -152,7 +139,6 @@ class MemberLoop:
         self._running = False
         for timer in self._timers.values():
             timer.cancel()
-        self._notifier.close()
         self._deferred.close()
         await self._with_disk_timeout(self.disk.close())
 
@@ -192,7 +178,6 @@ class MemberLoop:
         voters = self.core.raft.conf.voters
         if self.core.is_leader:
             self._deferred.received(messages, self.core.term, voters)
-            self._notifier.received(messages)
         self.core.receive(messages)
         if messages and type(messages[0]) in _WRITE_MESSAGES and messages[0].sender in voters:
             # Learners are excluded, because no write waits for them.
@@ -257,24 +242,13 @@ class MemberLoop:
     def _work(self) -> bool:
         """Runs one turn. Returns whether more work is ready."""
         core = self.core
-        stored, self._stored = self._stored, False
         work = core.turn(self._send)
         if work.persist is not None or work.snapshot_targets or work.fetches:
             self._perform(work)
         self.on_turn()
-        busy = False
-        if core.applier.busy and self._applies_now(stored):
-            waiting = len(core.proposals)
-            busy = core.apply_slice()
-            self._apply_due = busy
-            if waiting == 1 and not core.proposals and core.applier.flush_responses is not None:
-                core.applier.flush_responses()  # There is no other response to batch it with.
+        busy = core.applier.busy and core.apply_slice()
         if core.recorder is not None:
             core.recorder.applied(core.applier.applied_index)
-        if self._late_notices:
-            notifier, self._late_notices = self._late_notices, []
-            for notice in notifier:
-                self._notifier.add(notice)
         if core.jobs.busy:
             busy |= core.jobs.step()
         if not core.jobs.paused:
@@ -286,8 +260,6 @@ class MemberLoop:
                 and not core.hub.needs_history(core.machine.compact_revision)
             ):
                 busy |= self._delegate.background()
-        if core.hub.has_notified:
-            self._announce_watchers()
         if core.raft.has_lagging_learners and "learners" not in self._timers:
             # Wait a millisecond, so that this turn's client responses are sent first.
             self._timers["learners"] = self._loop.call_later(0.001, self._replicate_to_learners)
@@ -307,24 +279,6 @@ class MemberLoop:
         self._leases_at = math.inf
         self._schedule()
 
-    def _announce_watchers(self) -> None:
-        """Keeps the leader from delaying messages to a follower whose watchers receive changes.
-
-        A leader of any version delays nothing for `FOLLOWER_ACTIVE_S` after a forwarded read, so
-        the follower forwards one twice in that period. Learners do not, because there can be
-        hundreds.
-        """
-        core, now = self.core, self._loop.time()
-        core.hub.has_notified = False
-        if (
-            now >= self._announce_at
-            and not core.is_leader
-            and core.member_id in core.raft.conf.voters
-        ):
-            self._announce_at = now + FOLLOWER_ACTIVE_S / 2
-            core.confirm(lambda _error: None, applied=False)
-            self._schedule()
-
     def _replicate_to_learners(self) -> None:
         """Replicates to one group of learners, and reschedules itself until all are up to date."""
         raft = self.core.raft
@@ -337,51 +291,11 @@ class MemberLoop:
         )
         self._schedule()
 
-    def _applies_now(self, stored: bool) -> bool:
-        """Returns whether to apply committed entries now. `stored` means that a write just
-        completed.
-
-        The leader waits for a follower's WAL write, and the WAL thread needs the GIL to start.
-        Unless a local client is waiting, a follower therefore gives the write priority, but still
-        applies after each write so that applying cannot starve. Without watchers, it defers the
-        apply by `APPLY_DELAY_S` and batches all entries committed by then. If members share CPUs,
-        a follower that keeps working after its acknowledgment delays the leader in reading it.
-
-        Without the delay, four clients' puts take 1.06 times the CPU time on a two-core host, and
-        without the priority, `etcd-update-1` takes about 1.04 times.
-        """
-        core = self.core
-        if (
-            core.is_leader
-            or core.proposals.waiting
-            or core.applier.has_early_responses
-            or core.jobs.busy
-            or core.rounds.waits_for_apply
-        ):
-            return True
-        if self._writing and not stored:
-            return False
-        if self._apply_due or core.hub.streams or any(each[2]() for each in core.applier.observers):
-            return True
-        if "apply" not in self._timers:
-            self._timers["apply"] = self._loop.call_later(APPLY_DELAY_S, self._apply_late)
-        return False
-
-    def _apply_late(self) -> None:
-        del self._timers["apply"]
-        self._apply_due = self.core.applier.busy
-        self.wake()
-
     def _send(self, messages: list[Message]) -> None:
-        self._notifier.is_urgent = self.core.expirer.work_in_flight > 0
         by_peer: defaultdict[int, list[Message]] = defaultdict(list)
         for message in messages:
-            if type(message) is CommitNotice and not self._notifier.awaits_commit(message.to):
-                self._late_notices.append(message)
-            else:
-                by_peer[message.to].append(message)
+            by_peer[message.to].append(message)
         for peer_id, messages in by_peer.items():
-            self._notifier.on_send(peer_id, messages)
             self._deferred.send(peer_id, messages)
 
     def _perform(self, work: Work) -> None:
@@ -443,11 +357,10 @@ class MemberLoop:
         if replies := core.raft.take_messages():
             # Send these first, because the leader is blocked on them.
             self._send(replies)
-        if core.has_work or (core.applier.busy and self._applies_now(stored=True)):
-            self._stored = True
+        if core.has_work or core.applier.busy:
             self.turn_now()
 
-    def _from_thread(self, call: Callable[[], None]) -> None:
+    def call_from_thread(self, call: Callable[[], None]) -> None:
         """Schedules `call` and a turn from any thread. Does nothing if the loop is closed."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._called, call)
@@ -478,7 +391,6 @@ class MemberLoop:
         if not self._running:
             return
         self._running = False
-        self._notifier.close()
         self._deferred.close()
         if isinstance(error, StoreCorruptError):
             kind = StopKind.STORE

@@ -45,8 +45,8 @@ from kvstore.store.member.limits import (
 from kvstore.store.member.loop import MemberLoop
 from kvstore.store.member.membership.peer_history import PeerHistoryCheck
 from kvstore.store.member.membership.peer_version import version_rejection
+from kvstore.store.member.observers import Overlay
 from kvstore.store.member.peer_rpc import Handler, PeerRpcClient, serve_call
-from kvstore.store.member.roles import Overlay
 from kvstore.store.member.timing import Timing
 from kvstore.store.member.transport import (
     Cluster,
@@ -139,7 +139,6 @@ class MemberRuntime:
         """The peers whose Raft messages are dropped instead of sent."""
         self.is_closing_files = False
         """Whether `stop` is waiting for the last writes and syncs, or was canceled meanwhile."""
-        self._notify_members_changed: Callable[[], None] = lambda: None
         self._counters = CoreCounters(metrics)
         self._campaigns_first = opened.campaigns_first and config.initial_election_tick_advance
         self._install: asyncio.Task[None] | None = None
@@ -217,7 +216,7 @@ class MemberRuntime:
             applied=opened.machine.applied_index,
             unloaded=start.unloaded,
         )
-        core = MemberCore(
+        return MemberCore(
             member_id=opened.member_id,
             raft=raft,
             encode_log=opened.wal.encode,
@@ -239,9 +238,9 @@ class MemberRuntime:
             catchup_entries=config.snapshot_catchup_entries,
             wall_s=host.wall_s,
             lease_checkpoints=config.lease_checkpoints,
+            on_members=self._update_peers,
+            call_from_thread=lambda call: self.loop.call_from_thread(call),
         )
-        core.on_members = self._update_peers
-        return core
 
     def _local(self, opened: OpenedMember) -> LocalMember:
         for method, handler in self.disk_monitor.rpc_handlers().items():
@@ -281,13 +280,8 @@ class MemberRuntime:
 
     def attach_overlay(self, overlay: Overlay) -> None:
         """Subscribes `overlay` to this member's events."""
-        core = self.core
-        core.applier.on_changes = overlay.changed
-        self._notify_members_changed = overlay.members_changed
-        core.on_leadership = overlay.leadership_changed
-        core.lessor.on_renewed = overlay.renewed
-        core.lessor.holds_lease = overlay.holds_lease
-        if core.is_leader:
+        self.core.observers.attach(overlay)
+        if self.core.is_leader:
             overlay.leadership_changed(True)
 
     # ---- lifecycle -------------------------------------------------------------------------
@@ -582,7 +576,7 @@ class MemberRuntime:
             )
         self._connected = members
         self.peers.update([*members.values(), *self._leaving.values()])
-        self._notify_members_changed()
+        self.core.observers.members_changed()
 
     def durable_members(self) -> Mapping[int, MemberRecord]:
         """Returns the latest membership that is durable on this member. Only this is sent to

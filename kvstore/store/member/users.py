@@ -146,7 +146,7 @@ class Users:
             self._changed.set()
             self._changed = asyncio.Event()
 
-        self._core.applier.on_auth = on_auth
+        self._core.observers.subscribe_to_auth(on_auth)
 
     async def change(self, change: AuthChange, request: bytes, principal: Principal | None) -> int:
         """Applies an authentication change, and returns the store revision, which is unaffected.

@@ -35,7 +35,7 @@ from kvstore.store.statemachine.jobs import Job, run
 from kvstore.store.statemachine.machine import StateMachine
 from kvstore.store.statemachine.membership import ConfContext, MemberRecord
 from kvstore.store.statemachine.meta import FormatError
-from kvstore.store.statemachine.prediction import Prediction, keys_named, predict
+from kvstore.store.statemachine.named_keys import keys_named
 from kvstore.store.statemachine.quota import (
     DEFAULT_QUOTA_BYTES,
     VERSION_OVERHEAD_BYTES,
@@ -69,7 +69,6 @@ __all__ = (
     "CommandError",
     "CommandKind",
     "ConfContext",
-    "Prediction",
     "FormatError",
     "HashResult",
     "Job",
@@ -89,7 +88,6 @@ __all__ = (
     "decode",
     "encode",
     "expiry_payload",
-    "predict",
     "keys_named",
     "member_attributes_payload",
     "read_outcomes",

@@ -113,23 +113,6 @@ class ApplyBatch:
         """The size of the pairs and the results so far, which stay in memory until the commit."""
         return self._pending.written_bytes + self._result_bytes
 
-    @property
-    def certain_revision(self) -> tuple[int, int] | None:
-        """The index of the current (or last) entry and the revision after it.
-
-        None if that revision depends on keys that the entry has not read yet, if an alarm is
-        active, or if authentication is enabled.
-        """
-        pending = self._pending
-        if pending.state.alarms or pending.auth_enabled:
-            return None
-        if self._job is None:
-            return pending.applied[0], pending.revision
-        if not pending.sub:
-            return None
-        index = self._entries[len(self.results)].index
-        return index, pending.revision + 1 + pending.revisions_to_come
-
     def step(self, max_ops: int = 512) -> bool:
         """Applies about `max_ops` key changes. Returns True once the batch is committed."""
         if not self.apply(max_ops):

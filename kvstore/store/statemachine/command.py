@@ -174,6 +174,7 @@ def encode_as(principal: bytes, kind: int, request_id: int, payload: bytes) -> b
 
 
 _BYTE: Final = [bytes((kind,)) for kind in range(256)]
+_AS_USER: Final = _BYTE[CommandKind.AS_USER]
 
 
 def decode(data: bytes) -> Command | None:
@@ -184,6 +185,12 @@ def decode(data: bytes) -> Command | None:
         raise CommandError(f"log entry of {len(data)} bytes is shorter than a command header")
     kind, request_id = _HEAD.unpack_from(data)
     return _new_command((kind, request_id, data[_HEAD_BYTES:]))
+
+
+def kind_of(data: bytes) -> bytes:
+    """Returns the byte with the kind of an entry's command. AS_USER has it after its header."""
+    kind = data[:1]
+    return data[_HEAD_BYTES : _HEAD_BYTES + 1] if kind == _AS_USER else kind
 
 
 def expiry_payload(term: int, lease_ids: list[int], time_ms: int) -> bytes:

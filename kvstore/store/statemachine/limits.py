@@ -136,8 +136,6 @@ SLICE_BATCH = 128
 ZNODE_KEYS_MAX = 4
 """The keys that a ZooKeeper operation can change: a node, its index entry, its counters and its
 parent's counters. The first byte of a ZNODES payload is this times the operations, or 0."""
-ZNODE_MAGIC = b"\xffZK\x01"
-"""The start of every value of ZooKeeper's tree. It is not valid UTF-8, so it starts no text."""
 
 LOCK_DELAY_MAX_NS = 60 * 10**9
 """Longer lock delays are capped, because a delay cannot be canceled."""

@@ -65,9 +65,6 @@ class WatchHub:
         self.to_wake: list[WatchStream] = []
         self.memory = memory or MemoryAccount()
         """The account of watchers and their responses. A shared one counts once per stream."""
-        self.has_notified = False
-        """Whether a watcher has received a change since the member last cleared this flag. Front
-        ends that have their own watches set it too (see `MemberLoop._announce_watchers`)."""
         self._history = history
         self.revision = history.revision
         """The last published revision. Live watchers have all events up to it."""
@@ -293,7 +290,6 @@ class WatchHub:
                     self.put_behind([watcher], is_deferred=True)
             elif response is not None:
                 stream.push(response)
-                self.has_notified = True
                 watcher.idle = False
 
     def _response(

@@ -80,6 +80,15 @@ class Invariant:
     def received(self, p: Process, message: Message) -> None:
         """T: a process received a Raft message, which it handles in its next iteration."""
 
+    def completing(self, p: Process, has_changes: bool) -> None:
+        """A: a batch is in the state machine of a process, which now publishes its effects."""
+
+    def observed(self, p: Process) -> None:
+        """A: a process notified its observers of changes."""
+
+    def responded(self, p: Process, result: ApplyResult) -> None:
+        """A: a process passed a successful result to its proposer."""
+
     def applied(self, p: Process, entries: Sequence[Entry], results: Sequence[ApplyResult]) -> None:
         """A: a batch of entries was committed to the store of a process."""
 

@@ -67,9 +67,9 @@ def make(kind: type[Invariant], world: StubWorld) -> Any:
 
 def test_every_invariant_has_a_number_a_title_and_a_source() -> None:
     numbers = [kind.number for kind in ALL]
-    assert len(set(numbers)) == len(ALL) == 61
+    assert len(set(numbers)) == len(ALL) == 62
     assert all(kind.title and kind.source for kind in ALL)
-    expected = [*range(1, 45), *range(46, 62)]
+    expected = [*range(1, 45), *range(46, 63)]
     assert numbers == [f"I{number}" for number in expected] + ["oracle"]
 
 

@@ -68,6 +68,7 @@ from tests.sim.invariants.i58_backups_are_complete import BackupsAreComplete
 from tests.sim.invariants.i59_bounded_expiry import BoundedExpiry
 from tests.sim.invariants.i60_repair_before_voting import RepairBeforeVoting
 from tests.sim.invariants.i61_damage_is_contained import DamageIsContained
+from tests.sim.invariants.i62_completion_order import CompletionOrder
 
 __all__ = ("ALL",)
 
@@ -132,5 +133,6 @@ ALL: tuple[type[Invariant], ...] = (
     BoundedExpiry,
     RepairBeforeVoting,
     DamageIsContained,
+    CompletionOrder,
     Oracle,
 )

@@ -177,7 +177,7 @@ def test_an_overdue_lease_gets_no_further_checkpoint() -> None:
     with checkpointing(1) as sim:
         sim.run(30)
         grant(sim, 40)
-        sim.leader.core.lessor.holds_lease = lambda _lease_id: True
+        sim.leader.core.observers.holds_lease = lambda _lease_id: True
         sim.run(40)
         last = checkpoint_of(sim)
         sim.run(10)

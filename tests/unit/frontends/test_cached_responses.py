@@ -283,11 +283,11 @@ class Changes:
 
     async def install_snapshot(self) -> None:
         """As with a snapshot, the catalog learns only that anything may have changed."""
-        applier = runtime_of(self._member.context.member).core.applier
-        on_changes, applier.on_changes = applier.on_changes, lambda _: None
+        observers = runtime_of(self._member.context.member).core.observers
+        registry, observers._overlay = observers._overlay, None
         await self.register()
-        applier.on_changes = on_changes
-        on_changes(None)
+        observers.attach(registry)
+        registry.changed(None)
         await self._member.catalog.wait_in_sync()
 
     async def change_access(self) -> None:

@@ -312,8 +312,7 @@ class ServiceReader:
             await self.catch_up(req)
             return change_index.index(topic)
         with req.blocking() as seconds:
-            if await change_index.wait(topic, req.index, seconds):
-                self._context.member.kv.watches.has_notified = True
+            await change_index.wait(topic, req.index, seconds)
         # Catching up follows the wait, so that it also covers the queries that have joined it.
         # A member that is shutting down releases them without a leader.
         if not change_index.closed:

@@ -62,7 +62,6 @@ class Http2Transport:
             self._server = self._new_server(
                 Dispatcher(self._table, self._max_message_bytes, deadlines, self._http1)
             )
-            self._table.writers.append(self._server.flush)
             self._table.traffic.append(self._server.traffic)
         return self._server
 

@@ -121,7 +121,6 @@ def build_api(
     for service in services:
         service.register(table)
     table.authenticate = interceptors.authenticator.authenticate
-    member.kv.enable_early_responses(table.flush_responses)
     return GrpcApi(
         table,
         health,

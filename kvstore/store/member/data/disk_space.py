@@ -278,7 +278,7 @@ class DiskSpace:
         while applier.applied_index < committed and applier.busy:  # noqa: ASYNC110 - no event
             await asyncio.sleep(SPACE_WAIT_S)
         with self.growth.paused():
-            while not applier.idle or applier.has_early_responses:  # noqa: ASYNC110 - no event
+            while not applier.idle:  # noqa: ASYNC110 - no event
                 await asyncio.sleep(SPACE_WAIT_S)
             applier.flush()
             await runtime.copies.run(lambda: self._files.verify_store(runtime.snapshots.is_held))

@@ -34,6 +34,7 @@ from kvstore.store.member.limits import (
     MAX_LEASES_EXAMINED,
     MAX_RENEWALS_PER_CALL,
 )
+from kvstore.store.member.observers import Observers
 
 DEFERRED: Final = -1
 """In place of a TTL: the result depends on a log entry that is not applied yet. Renew again."""
@@ -61,9 +62,11 @@ class Lessor:
         exists: Callable[[int], bool],
         is_renewable: Callable[[int], bool],
         election_timeout_s: float,
+        observers: Observers,
         stalls: StallHistory | None = None,
     ) -> None:
         self._stalls = stalls or StallHistory()
+        self._observers = observers
         self._exists = exists
         self._is_renewable = is_renewable
         self._extension_s = election_timeout_s
@@ -87,11 +90,6 @@ class Lessor:
         """Whether entries of earlier terms are unapplied, which may write or clear checkpoints."""
         self.wake_at = math.inf
         """When the member should next look for expiries and checkpoints to propose."""
-        self.on_renewed: Callable[[Sequence[int], float], None] | None = None
-        """Called with the renewed lease IDs and the time."""
-        self.holds_lease: Callable[[int], bool] | None = None
-        """Called when a lease's deadline has passed. The lease stays alive while it returns
-        True."""
 
     def promote(self, leases: Iterable[tuple[int, int]], now: float) -> None:
         """Starts tracking (lease ID, TTL) pairs, each with its full TTL plus an election
@@ -215,8 +213,7 @@ class Lessor:
         if not ttl_s or self._needs_entry(lease_id, now):
             return 0
         self._deadlines[lease_id] = now + ttl_s
-        if self.on_renewed is not None:
-            self.on_renewed((lease_id,), now)
+        self._observers.renewed((lease_id,), now)
         return ttl_s
 
     def received(self, lease_ids: Iterable[int], now: float) -> None:
@@ -227,8 +224,8 @@ class Lessor:
         live = self._extend(lease_ids, now)
         if self.awaits_checkpoints:
             self._renewed_early.update(live)
-        if live and self.on_renewed is not None:
-            self.on_renewed(live, now)
+        if live:
+            self._observers.renewed(live, now)
 
     def _extend(self, lease_ids: Iterable[int], now: float) -> list[int]:
         """Gives the leases that can still be renewed at least their full TTL, and returns them."""
@@ -267,8 +264,8 @@ class Lessor:
             deadlines[lease_id] = now + ttl_s
             ttls[position] = ttl_s
             renewed.append(lease_id)
-        if renewed and self.on_renewed is not None:
-            self.on_renewed(renewed, now)
+        if renewed:
+            self._observers.renewed(renewed, now)
         missing = len(deferred) if wait else 0
         failure: EtcdError | None = None
 
@@ -303,7 +300,7 @@ class Lessor:
         """Returns whether the overlay, or a renewal that arrived in time, keeps a lease alive."""
         if lease_id in self._waiting and lease_id not in self._expiring:
             return True
-        return self.holds_lease is not None and self.holds_lease(lease_id)
+        return self._observers.holds_lease(lease_id)
 
     def _expires_at(self, lease_id: int, now: float) -> float:
         """Returns a lease's deadline, postponed by the longest stall since its last renewal."""

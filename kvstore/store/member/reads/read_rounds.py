@@ -85,11 +85,6 @@ class ReadRounds:
         """The number of rounds that failed."""
 
     @property
-    def waits_for_apply(self) -> bool:
-        """Whether a confirmed read is waiting for entries to be applied."""
-        return bool(self._confirmed)
-
-    @property
     def waiting_since(self) -> float:
         """The arrival time of the oldest waiting read, or infinity if there is none."""
         if self._confirmed:

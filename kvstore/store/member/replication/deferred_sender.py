@@ -22,9 +22,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from kvstore.store.member.limits import DEFERRED_SEND_BYTES, DEFERRED_SEND_DELAY_S
-from kvstore.store.member.replication.commit_notices import CommitNotifier
-from raft.messages import Append, AppendReply, ForwardRead, Heartbeat, HeartbeatReply, Message
+from kvstore.store.member.limits import (
+    DEFERRED_SEND_BYTES,
+    DEFERRED_SEND_DELAY_S,
+    FOLLOWER_ACTIVE_S,
+)
+from raft.messages import (
+    Append,
+    AppendReply,
+    CommitNotice,
+    ForwardRead,
+    Heartbeat,
+    HeartbeatReply,
+    Message,
+)
 from raft.types import Entry
 
 
@@ -86,16 +97,22 @@ class DeferredSender:
         self,
         loop: asyncio.AbstractEventLoop,
         send: Callable[[int, list[Message]], None],
-        notifier: CommitNotifier,
+        forwarded_index: Callable[[int], int],
     ) -> None:
+        """`forwarded_index` returns the index of the last write that a follower has forwarded."""
         self._loop = loop
-        self._send = send
-        self._notifier = notifier
+        self._send_to_peer = send
+        self._forwarded_index = forwarded_index
         self._ranking = _Ranking(0, ())
         self._appends: dict[int, _AppendBatch] = {}
         self._heartbeats: dict[int, Heartbeat] = {}
+        self._append_at: dict[int, float] = {}
         self._round_at: dict[int, float] = {}
-        """The time of the last ReadIndex heartbeat for each follower."""
+        """The times of the last append and of the last ReadIndex heartbeat for each follower."""
+        self._read_at: dict[int, float] = {}
+        """The time at which each follower last forwarded a read."""
+        self._sent_commit: dict[int, int] = {}
+        """The last commit index that was sent to each follower."""
         self._timers: dict[int, asyncio.TimerHandle] = {}
         """The timer that releases each follower's deferred messages."""
 
@@ -112,38 +129,62 @@ class DeferredSender:
             elif type(message) is HeartbeatReply:
                 ranking.record_reply(message.sender, message.read_id, ranking.rounds)
             elif type(message) is ForwardRead:
+                self._read_at[message.sender] = self._loop.time()
                 self._release(message.sender)
 
     def send(self, peer_id: int, messages: list[Message]) -> None:
         """Sends or defers one turn's messages to a peer."""
+        has_append = Append in map(type, messages)
+        is_in_burst = has_append and self._follows_closely(peer_id, self._append_at)
         if (
             len(messages) == 1
             and peer_id in self._ranking.outside_quorum
-            and self._defer(messages[0])
+            and self._defer(messages[0], is_in_burst)
         ):
             if peer_id not in self._timers:
                 self._timers[peer_id] = self._loop.call_later(
                     DEFERRED_SEND_DELAY_S, self._release, peer_id
                 )
             return
-        if peer_id in self._appends and Append in map(type, messages):
+        if has_append and peer_id in self._appends:
             messages = [*self._take(peer_id), *messages]
         self._send(peer_id, messages)
 
-    def _defer(self, message: Message) -> bool:
+    def _send(self, peer_id: int, messages: list[Message]) -> None:
+        for message in messages:
+            if type(message) is Append or type(message) is CommitNotice:
+                self._sent_commit[peer_id] = message.commit
+        self._send_to_peer(peer_id, messages)
+
+    def _defer(self, message: Message, is_in_burst: bool) -> bool:
         """Defers a message if possible, and returns whether it did."""
         peer_id = message.to
-        if message.term != self._ranking.term or self._notifier.has_clients(peer_id):
+        if message.term != self._ranking.term or self._has_clients(peer_id):
             return False
         if type(message) is Append and len(message.entries) == 1:
-            return self._notifier.has_write_burst(peer_id) and self._gather(message)
-        if type(message) is Heartbeat and message.read_id:
-            before, now = self._round_at.get(peer_id), self._loop.time()
-            self._round_at[peer_id] = now
-            if before is not None and now - before <= DEFERRED_SEND_DELAY_S:
-                self._heartbeats[peer_id] = message
-                return True
+            return is_in_burst and self._gather(message)
+        if (
+            type(message) is Heartbeat
+            and message.read_id
+            and self._follows_closely(peer_id, self._round_at)
+        ):
+            self._heartbeats[peer_id] = message
+            return True
         return False
+
+    def _follows_closely(self, peer_id: int, times: dict[int, float]) -> bool:
+        """Records a message in `times`, and returns whether there was one just before it."""
+        before = times.get(peer_id)
+        now = self._loop.time()
+        times[peer_id] = now
+        return before is not None and now - before <= DEFERRED_SEND_DELAY_S
+
+    def _has_clients(self, peer_id: int) -> bool:
+        """Returns whether a client of this follower reads, or waits for a write."""
+        read_at = self._read_at.get(peer_id)
+        if read_at is not None and self._loop.time() - read_at < FOLLOWER_ACTIVE_S:
+            return True
+        return self._forwarded_index(peer_id) > self._sent_commit.get(peer_id, 0)
 
     def _gather(self, append: Append) -> bool:
         batch = self._appends.get(append.to)

@@ -36,7 +36,7 @@ from kvstore.store.member.limits import (
     PROPOSE_CHUNK_BYTES,
 )
 from kvstore.store.statemachine import ApplyResult
-from kvstore.store.statemachine.command import CommandKind
+from kvstore.store.statemachine.command import CommandKind, kind_of
 
 _MASK_16: Final = (1 << 16) - 1
 _MASK_48: Final = (1 << 48) - 1
@@ -49,12 +49,6 @@ _ALARM: Final = bytes((CommandKind.ALARM,))
 _MAKING_ROOM: Final = frozenset(
     bytes((kind,)) for kind in (CommandKind.COMPACT, CommandKind.TRIM_JOURNAL, CommandKind.FEATURES)
 )
-_AS_USER: Final = bytes((CommandKind.AS_USER,))
-
-
-def _kind(data: bytes) -> bytes:
-    """Returns the kind of an entry's command. AS_USER has it after its header."""
-    return data[9:10] if data[:1] == _AS_USER else data[:1]
 
 
 class RequestIds:
@@ -170,7 +164,7 @@ class Proposals:
 
     def _is_urgent(self, data: bytes) -> bool:
         """Returns whether an entry stops the queued writes, or makes the room that they need."""
-        kind = _kind(data)
+        kind = kind_of(data)
         return kind == _ALARM or (self.is_overdrawn is not None and kind in _MAKING_ROOM)
 
     def _window_left_bytes(self) -> int:

@@ -70,9 +70,6 @@ def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[O
 
     Once the writes have staged WRITE_BYTES_MAX, the remaining ones are not executed and have no
     outcome. The session proposes them again.
-
-    A job that yields after changing a key promises that the current revision is its last (see
-    `ApplyBatch.certain_revision`), so only the last write is stored in slices.
     """
     if request.session_id and (code := _session_error(pending, keys, request)):
         return [Outcome(code, [], pending.revision)] * len(request.writes)
@@ -83,7 +80,7 @@ def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[O
         pending, keys, request.session_id, request.identities, request.time_ms
     )
     writes = cast("list[list[Operation]]", request.writes)  # Compiled loops are faster on lists.
-    for at, operations in enumerate(writes):
+    for operations in writes:
         if staged_bytes >= WRITE_BYTES_MAX:
             break
         pending.finish_request()
@@ -96,7 +93,7 @@ def _write_all(pending: PendingState, keys: Keys, request: Writes) -> Job[list[O
         work += transaction.work
         staged_bytes += transaction.staged_bytes
         if not code:
-            yield from transaction.store(at + 1 == len(writes))
+            yield from transaction.store()
         if pending.needs_response:
             outcomes.append(new_tuple(Outcome, (code, results, pending.reading_revision)))
     return outcomes

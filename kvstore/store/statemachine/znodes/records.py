@@ -12,7 +12,6 @@ from typing import Any, Final, cast
 import msgpack
 
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.store.statemachine.limits import ZNODE_MAGIC
 from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX
 from kvstore.store.statemachine.znodes.types import OPEN_ACL, READ_ACL, Acl, SessionRecord, Stat
 
@@ -25,6 +24,8 @@ TTL: Final = 5
 BUILT_IN: Final = {"/": 1, "/zookeeper": 2, "/zookeeper/config": 0, "/zookeeper/quota": 0}
 """The nodes that exist without a key, and the number of such nodes among their children."""
 
+_MAGIC: Final = b"\xffZK\x01"
+"""The start of every value of ZooKeeper's tree. It is not valid UTF-8, so it starts no text."""
 _NODE: Final = struct.Struct(">4sB?qqqiiqI")
 """Magic, kind, whether the data is null, mzxid, ctime, mtime, version, aversion, owner or TTL, and
 the length of the ACL. The ACL (empty if it is open) and the data follow."""
@@ -124,7 +125,7 @@ def node_value(node: NodeRecord, zxid: int) -> bytes:
     """Encodes a node for a put at revision `zxid`."""
     acl: bytes = b"" if node.acl is OPEN_ACL or node.acl == OPEN_ACL else msgpack.packb(node.acl)
     header = _pack_node(
-        ZNODE_MAGIC,
+        _MAGIC,
         node.kind,
         node.data is None,
         _THIS_REVISION if node.mzxid == zxid else node.mzxid,
@@ -151,7 +152,7 @@ def read_node(path: str, stored: bytes | None) -> NodeRecord | None:
     value: bytes = pair.value
     node = NodeRecord(value, OPEN_ACL, 0 if path in BUILT_IN else pair.create_revision, 0)
     node.mzxid = pair.mod_revision
-    if len(value) < _NODE.size or not value.startswith(ZNODE_MAGIC):
+    if len(value) < _NODE.size or not value.startswith(_MAGIC):
         node.version = int32(pair.version - 1)
         return node
     _, kind, null, mzxid, ctime, mtime, version, aversion, owner, size = _NODE.unpack_from(value)
@@ -181,7 +182,7 @@ def _read_acl(encoded: bytes) -> tuple[Acl, ...]:
 
 def counters_value(counters: Counters) -> bytes:
     """Encodes child counters. The pzxid is the revision of the put."""
-    return _pack_counters(ZNODE_MAGIC, counters.sequence, min(counters.children, 0x7FFFFFFF))
+    return _pack_counters(_MAGIC, counters.sequence, min(counters.children, 0x7FFFFFFF))
 
 
 def read_counters(path: str, stored: bytes | None) -> Counters:
@@ -189,7 +190,7 @@ def read_counters(path: str, stored: bytes | None) -> Counters:
     if stored is not None:
         pair = KeyValue.FromString(stored)
         value: bytes = pair.value
-        if len(value) == _COUNTERS.size and value.startswith(ZNODE_MAGIC):
+        if len(value) == _COUNTERS.size and value.startswith(_MAGIC):
             _, sequence, children = _COUNTERS.unpack(value)
             return Counters(sequence, max(children, 0), pair.mod_revision)
     return Counters(0, BUILT_IN.get(path, 0), 0)
@@ -197,7 +198,7 @@ def read_counters(path: str, stored: bytes | None) -> Counters:
 
 def session_value(timeout_ms: int, secret: bytes) -> bytes:
     """Encodes a session. Its epoch is the revision of the put."""
-    return _SESSION.pack(ZNODE_MAGIC, timeout_ms) + secret
+    return _SESSION.pack(_MAGIC, timeout_ms) + secret
 
 
 def read_session(session_id: int, stored: bytes | None) -> SessionRecord | None:
@@ -207,6 +208,6 @@ def read_session(session_id: int, stored: bytes | None) -> SessionRecord | None:
         return None
     pair = KeyValue.FromString(stored)
     value: bytes = pair.value
-    if pair.lease != session_id or len(value) < _SESSION.size or not value.startswith(ZNODE_MAGIC):
+    if pair.lease != session_id or len(value) < _SESSION.size or not value.startswith(_MAGIC):
         return None
     return SessionRecord(_SESSION.unpack_from(value)[1], value[_SESSION.size :], pair.mod_revision)

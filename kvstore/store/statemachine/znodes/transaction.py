@@ -168,7 +168,7 @@ class TreeTransaction:
         else:
             self._writes.append((index_key, None, None))
 
-    def store(self, may_yield: bool = True) -> Job[None]:
+    def store(self) -> Job[None]:
         """Writes the changes to the store."""
         pending, writes = self._pending, self._writes
         for path, exists in self._changed_counters.items():
@@ -186,7 +186,7 @@ class TreeTransaction:
                 pending.deletes += 1
                 pending.delete(key, before.lease)
             size += len(key) + len(value or b"")
-            if may_yield and ((at + 1) % _SLICE_WRITES == 0 or size > _SLICE_BYTES):
+            if (at + 1) % _SLICE_WRITES == 0 or size > _SLICE_BYTES:
                 size = 0
                 yield
 

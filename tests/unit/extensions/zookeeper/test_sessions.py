@@ -670,19 +670,3 @@ async def test_only_the_response_to_a_single_request_is_flushed_at_once(tmp_path
             client.pipeline(zk.set_data("/a", b""), zk.get_data("/a"))
             await client.receive(2)
             assert flush.call_count == 2
-
-
-@pytest.mark.patches
-@on_loop
-async def test_follower_delays_changes_only_without_watches(tmp_path: Path) -> None:
-    async with serving(tmp_path, "a", "b", "c") as (_, (leader, follower, _)):
-        writer, reader = await FakeClient(leader).connect(), await FakeClient(follower).connect()
-        with patch("kvstore.store.member.loop.APPLY_DELAY_S", 60.0):
-            await asyncio.sleep(0.1)
-            created = await writer.call(zk.create("/a"))
-            await asyncio.sleep(0.1)
-            assert follower.tree.revision < created.zxid
-            assert not (await reader.call(zk.get_data("/a", watch=True))).error
-            await writer.call(zk.delete("/a"))
-            await asyncio.sleep(0.1)
-            assert [event_of(zk.Reply(each)) for each in reader.frames] == [(2, "/a")]

@@ -222,9 +222,6 @@ class LocalNode:
     ) -> Any:
         return await awaited(lambda done: self.write(kind, payload, done, principal))
 
-    def enable_early_responses(self, flush_responses: Callable[[], None]) -> None:
-        """Does nothing, because this node never responds before applying."""
-
     def _write(
         self, kind: int, payload: bytes, done: Done, principal: Principal | None = None
     ) -> None:

@@ -157,8 +157,6 @@ async def test_lagging_member_catches_up_before_changing_the_first_user(
 async def test_enabling_auth_under_load_stops_no_member(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c") as nodes:
         members = list(nodes.by_name.values())
-        for node in members:
-            node.kv.enable_early_responses(lambda: None)
         frontend = Frontend(members[0])
         await add(frontend.member, frontend, "root", "root")
         written: list[bytes] = []

@@ -142,6 +142,7 @@ class Peer:
             connected_since=lambda peer: None if self.cluster.cut(self.id, peer) else 0.0,
             max_request_bytes=1 << 20,
             catchup_entries=self.cluster.catchup,
+            call_from_thread=self.cluster.call_from_thread,
         )
         holder.append(core)
         return core
@@ -216,7 +217,15 @@ class Peer:
 class Cluster:
     """Members 1…n, a clock, and a network that can be partitioned."""
 
-    def __init__(self, size: int = 3, *, seed: int = 1, catchup: int = 50, scale: int = 1) -> None:
+    def __init__(
+        self,
+        size: int = 3,
+        *,
+        seed: int = 1,
+        catchup: int = 50,
+        scale: int = 1,
+        call_from_thread: Any = None,
+    ) -> None:
         """`scale` divides Raft's size limits, so that less data reaches them."""
         self.raft_limits = {
             "max_append_bytes": APPEND_BYTES_MAX // scale,
@@ -224,6 +233,7 @@ class Cluster:
             "max_uncommitted_bytes": UNCOMMITTED_BYTES_MAX // scale,
         }
         self.seed = seed
+        self.call_from_thread = call_from_thread
         self.starts = 0
         self.now = 100.0
         self.catchup = catchup

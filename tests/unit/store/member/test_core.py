@@ -88,7 +88,7 @@ def _published(peer: Peer, *prefixes: bytes) -> list[int | None]:
     """Collects the number of changes in each call of a subscriber."""
     sizes: list[int | None] = []
     observer = lambda changes: sizes.append(changes and len(changes))  # noqa: E731
-    peer.core.applier.observers.append((observer, prefixes, bool))
+    peer.core.observers.subscribe(observer, prefixes)
     return sizes
 
 

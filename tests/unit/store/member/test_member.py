@@ -18,7 +18,7 @@ from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.backup.bbolt_reader import BoltFile
 from kvstore.store.member.errors import StopKind
-from kvstore.store.member.limits import FOLLOWER_ACTIVE_S, NOTICE_DELAY_S
+from kvstore.store.member.limits import DEFERRED_SEND_DELAY_S
 from kvstore.store.member.member import Member
 from kvstore.store.member.worker import Report, Worker
 from kvstore.store.statemachine import CommandKind
@@ -138,15 +138,12 @@ async def _idle_cluster(nodes: Nodes) -> tuple[Member, Member]:
     ours, theirs = runtime_of(follower).core.applier, runtime_of(leader).core.applier
     await until_async(lambda: ours.applied_index == theirs.applied_index)
     # A pending apply or commit of this entry would also process the next one.
-    await until_async(lambda: ours.idle and "apply" not in runtime_of(follower).loop._timers)
+    await until_async(lambda: ours.idle)
     return leader, follower
 
 
-@pytest.mark.parametrize("client_waits", [False, True])
 @on_loop
-async def test_follower_persists_before_applying_unless_a_client_is_waiting(
-    tmp_path: Path, client_waits: bool
-) -> None:
+async def test_follower_applies_while_it_persists_later_entries(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
         leader, follower = await _idle_cluster(nodes)
         applier, raft = runtime_of(follower).core.applier, runtime_of(follower).core.raft
@@ -163,76 +160,24 @@ async def test_follower_persists_before_applying_unless_a_client_is_waiting(
         await until_async(lambda: raft.commit_index > before)
         await asyncio.sleep(0.05)
         assert disk.waiting
-        assert applier.applied_index == before
-
-        if client_waits:
-            waiting = asyncio.ensure_future(put(follower, b"4"))
-            await until_async(lambda: applier.applied_index == before + 1)
-            nodes.network.without_commit_updates.clear()
-            disk.release()
-            await waiting
-        else:
-            disk.release()
-            await until_async(lambda: applier.applied_index == before + 1)
-
-
-@pytest.mark.parametrize(
-    "client_kind", ["none", "unwatched", "reader", "local reader", "watcher", "ZooKeeper", "writer"]
-)
-@on_loop
-async def test_follower_batches_commits_unless_a_client_needs_them(
-    tmp_path: Path, client_kind: str
-) -> None:
-    async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
-        leader, follower = await _idle_cluster(nodes)
-        core = runtime_of(follower).core
-        before = core.applier.applied_index
-        is_delayed = client_kind in ("none", "unwatched")
-
-        with patch("kvstore.store.member.loop.APPLY_DELAY_S", 1.5 if is_delayed else 60.0):
-            if client_kind == "watcher":
-                follower.kv.watches.open(lambda: None)
-            elif client_kind == "ZooKeeper":
-                follower.kv.subscribe(lambda _changes: None)
-            elif client_kind == "unwatched":
-                follower.kv.subscribe(lambda _changes: None, is_watched=lambda: False)
-            follower.kv.enable_early_responses(lambda: None)
-            await put(follower if client_kind == "writer" else leader, b"2")
-            await until_async(lambda: core.raft.commit_index > before)
-            if is_delayed:
-                await asyncio.sleep(0.1)
-                assert core.applier.applied_index == before
-            elif "reader" in client_kind:
-                answer = await get(follower, b"2", serializable=client_kind == "local reader")
-                assert answer.count == 1
-            await until_async(lambda: core.applier.applied_index > before)
+        assert applier.applied_index == before + 1
+        disk.release()
 
 
 @on_loop
-async def test_follower_gets_no_delayed_messages_while_its_watchers_receive_changes(
-    tmp_path: Path,
-) -> None:
+async def test_followers_apply_the_last_write_of_a_burst_without_any_client(tmp_path: Path) -> None:
     async with running(tmp_path, "a", "b", "c", heartbeat_ms=100, election_ms=1500) as nodes:
-        leader, follower = await _idle_cluster(nodes)
-        woken = asyncio.Event()
-        stream = follower.kv.watches.open(woken.set)
-        stream.request(rpc_pb2.WatchRequest(create_request={"key": b"watched"}))
+        leader, _ = await _idle_cluster(nodes)
+        for _ in range(5):
+            revision = await put(leader, b"key")
 
-        async def event_latency_s() -> float:
-            stream.take(10, 2**20)
-            woken.clear()
-            for key in (b"other", b"other", b"watched"):
-                await put(leader, key)
-            began = leader.clock()
-            await woken.wait()
-            return leader.clock() - began
+        def up_to_date() -> int:
+            return sum(each.revision == revision for each in nodes.by_name.values())
 
-        assert await event_latency_s() > NOTICE_DELAY_S / 2
-        for _ in range(10):
-            await asyncio.sleep(FOLLOWER_ACTIVE_S / 4)
-            assert await event_latency_s() < NOTICE_DELAY_S / 2
-        await asyncio.sleep(2 * FOLLOWER_ACTIVE_S)
-        assert await event_latency_s() > NOTICE_DELAY_S / 2
+        await asyncio.sleep(DEFERRED_SEND_DELAY_S / 2)
+        assert up_to_date() >= 2
+        await asyncio.sleep(2 * DEFERRED_SEND_DELAY_S)
+        assert up_to_date() == 3
 
 
 @pytest.mark.patches

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
-from kvstore.store.statemachine import CommandError, CommandKind, StateMachine, keys_named, predict
+from kvstore.store.statemachine import CommandError, CommandKind, StateMachine, keys_named
 from kvstore.store.statemachine.auth.changes import (
     AuthChange,
     apply_change,
@@ -142,11 +142,10 @@ def test_adjacent_and_overlapping_ranges_are_merged() -> None:
     assert ranges.within(b"e", b"x") == []
 
 
-def test_command_with_principal_is_not_predicted_but_keys_are_counted() -> None:
+def test_command_with_principal_has_its_keys_counted() -> None:
     put = rpc_pb2.PutRequest(key=b"a").SerializeToString()
     data = encode_as(MEMBER.packed, CommandKind.PUT, 5, put)
     entry = Entry(1, 1, EntryKind.NORMAL, data)
-    assert predict(entry, 1) is None
     assert keys_named(entry) == 1
 
 

@@ -69,17 +69,6 @@ def test_large_batch_is_applied_in_slices_and_atomically(bench: Bench) -> None:
     assert [(record.revision, record.sub) for record in records] == [(2, n) for n in range(1000)]
 
 
-def test_revision_after_batch_is_certain_after_its_first_change(
-    bench: Bench,
-) -> None:
-    batch = bench.machine.begin([bench.entry(_register(300), kind=CommandKind.BATCH)])
-    assert batch.certain_revision == (0, 1)
-    batch.apply(1)
-    assert batch.certain_revision == (1, 2)
-    finish(batch)
-    assert bench.machine.revision == 2
-
-
 def test_unneeded_outcomes_are_not_built(bench: Bench) -> None:
     result = bench.apply(_register(3), CommandKind.BATCH, waiting=())
     assert (result.body, result.revision) == (b"", 2)

@@ -24,7 +24,6 @@ from kvstore.store.statemachine import (
     Principal,
     StateMachine,
     keys_named,
-    predict,
     run,
     znodes,
 )
@@ -279,7 +278,7 @@ def test_nodes_share_the_open_acl() -> None:
         assert tree.read("/a", ()).acl is OPEN_ACL
 
 
-def test_long_entries_are_sliced_and_predict_only_their_final_revision(store: Store) -> None:
+def test_long_entries_are_sliced(store: Store) -> None:
     bench = TreeBench(store)
     bench.open(1)
     creates = [Create("/e", flags=3)] * 150
@@ -291,11 +290,11 @@ def test_long_entries_are_sliced_and_predict_only_their_final_revision(store: St
             bench.entry(payload, kind=CommandKind.ZNODES),
             bench.machine.revision + revisions,
         )
-        assert (predict(entry, 1), keys_named(entry)) == (None, 0)
-        batch, predicted = bench.machine.begin([entry]), set()
+        assert keys_named(entry) == 0
+        batch, slices = bench.machine.begin([entry]), 1
         while not batch.step():
-            predicted.add(batch.certain_revision)
-        assert predicted - {None} == {(entry.index, final)}
+            slices += 1
+        assert slices > 1
         assert bench.machine.revision == final
     assert [pair.key for pair in bench.range(PREFIX, b"\0").kvs] == [PREFIX + b"counters/"]
 

@@ -170,7 +170,6 @@ async def test_endpoint_updates_are_coalesced_until_acked(tmp_path: Path, instan
                 for number in range(instances)
             )
         )
-        await member.member.linearize()  # a put can be acknowledged before it is applied
         client = await connected(member.channel)
         await until_async(lambda: followers(member)[0].has_acked(0))
         await register(member, "payment", 1_000, address="10.2.0.1")

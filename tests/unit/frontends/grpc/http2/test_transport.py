@@ -16,11 +16,10 @@ import pytest
 from aiohttp import web
 
 from kvstore.frontends.grpc.address import ListenError
-from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.http2 import frames
 from kvstore.frontends.grpc.http2.errors import ErrorCode
 from kvstore.frontends.grpc.http2.transport import Http2Transport
-from tests.support.time_limits import until, within_s
+from tests.support.time_limits import within_s
 from tests.unit.frontends.grpc.http2.raw import PATH, Raw, message
 from tests.unit.frontends.grpc.http2.server import Methods
 from tests.unit.frontends.grpc.serving import MAX_REQUEST_BYTES, LoopThread, has_uvloop
@@ -60,36 +59,6 @@ def running(*arguments: Any, **options: Any) -> Iterator[Running]:
         yield server
     finally:
         server.close()
-
-
-def test_responses_can_be_flushed_within_a_loop_iteration() -> None:
-    """Used for puts that are acknowledged before they are applied
-    (`KeyValues.enable_early_responses`)."""
-    table = MethodTable()
-    held: list[Call] = []
-    table.unary("/t.T/Hold", held.append)
-    thread = LoopThread()
-    transport = Http2Transport(table, max_request_bytes=MAX_REQUEST_BYTES)
-
-    async def start() -> str:
-        (bound,) = await transport.listen("127.0.0.1:0")
-        await transport.start()
-        return bound
-
-    async def answer(future: grpc.Future) -> bool:
-        held[0].reply(b"x")
-        table.flush_responses()
-        return until(future.done, "the response arrives while the loop is blocked", 1.5)
-
-    try:
-        with grpc.insecure_channel(thread.run(start())) as channel:
-            future = channel.unary_unary("/t.T/Hold").future(b"", timeout=10)
-            until(lambda: held)
-            assert thread.run(answer(future))
-            assert future.result() == b"x"
-    finally:
-        thread.run(transport.stop(0))
-        thread.close()
 
 
 LOOPS = [False, pytest.param(True, marks=pytest.mark.skipif(not has_uvloop(), reason="uvloop"))]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import islice
+from types import SimpleNamespace
 from typing import Any
 
 from kvstore.errors import NOT_PRIMARY_LESSOR, EtcdError
@@ -13,6 +14,7 @@ from kvstore.store.member.limits import (
     LEASE_HOLD_CHECK_S,
     MAX_LEASES_EXAMINED,
 )
+from kvstore.store.member.observers import Observers
 
 
 class Results:
@@ -24,9 +26,13 @@ class Results:
 
 
 def lessor_with(leases: dict[int, int], now: float = 0.0) -> tuple[Lessor, dict[int, int]]:
-    lessor = Lessor(leases.__contains__, leases.__contains__, election_timeout_s=1.0)
+    lessor = Lessor(leases.__contains__, leases.__contains__, 1.0, Observers())
     lessor.promote(leases.items(), now)
     return lessor, leases
+
+
+def observe(lessor, renewed=lambda _lease_ids, _now: None, holds_lease=lambda _lease_id: False):
+    lessor._observers.attach(SimpleNamespace(renewed=renewed, holds_lease=holds_lease))
 
 
 def due(lessor: Lessor, now: float) -> list[int]:
@@ -121,7 +127,7 @@ def test_shorter_lease_with_a_reused_id_expires_at_its_own_deadline() -> None:
 def test_renewal_callback_reports_only_successful_renewals() -> None:
     lessor, leases = lessor_with({1: 5, 2: 5})
     notifications: list[tuple[list[int], float]] = []
-    lessor.on_renewed = lambda lease_ids, now: notifications.append((list(lease_ids), now))
+    observe(lessor, renewed=lambda lease_ids, now: notifications.append((list(lease_ids), now)))
     assert renewed(lessor, 1, 1.0) == [(5, None)]
     assert renewed(lessor, 404, 1.0) == [(0, None)]
     results = Results()
@@ -165,7 +171,7 @@ def test_held_lease_does_not_expire_until_released() -> None:
         checked.append(lease_id)
         return lease_id in held
 
-    lessor.holds_lease = is_held
+    observe(lessor, holds_lease=is_held)
     assert due(lessor, 2.9) == []
     assert checked == []
     assert due(lessor, 3.0) == [2]
@@ -177,17 +183,17 @@ def test_held_lease_does_not_expire_until_released() -> None:
 
 def test_held_lease_can_be_renewed_after_its_deadline() -> None:
     lessor, _ = lessor_with({1: 2})
-    lessor.holds_lease = lambda _lease_id: True
+    observe(lessor, holds_lease=lambda _lease_id: True)
     assert due(lessor, 10.0) == []
     assert renewed(lessor, 1, 10.5) == [(2, None)]
-    lessor.holds_lease = None
+    observe(lessor)
     assert due(lessor, 12.4) == []
     assert due(lessor, 12.5) == [1]
 
 
 def test_held_lease_cannot_be_renewed_once_its_holder_expires_it() -> None:
     lessor, leases = lessor_with({1: 2})
-    lessor.holds_lease = lambda _lease_id: True
+    observe(lessor, holds_lease=lambda _lease_id: True)
     lessor.mark_expiring([1, 404], 5.0)
     assert renewed(lessor, 1, 5.1) == []
     assert due(lessor, 5.2) == []
@@ -199,7 +205,7 @@ def test_held_lease_cannot_be_renewed_once_its_holder_expires_it() -> None:
 def test_number_of_held_leases_checked_at_a_time_is_limited() -> None:
     lessor, _ = lessor_with(dict.fromkeys(range(6_000), 2))
     checked: list[int] = []
-    lessor.holds_lease = lambda lease_id: not checked.append(lease_id)  # type: ignore[func-returns-value]
+    observe(lessor, holds_lease=lambda lease_id: not checked.append(lease_id))
     assert due(lessor, 100.0) == []
     assert len(checked) == MAX_LEASES_EXAMINED
     due(lessor, 100.1)
@@ -250,6 +256,6 @@ def test_clearing_a_checkpoint_is_not_reported_as_another_renewal() -> None:
     lessor.restore([(1, 3)], 0.0)
     lessor.renew([1], 1.0, Results(), wait=False)
     notifications: list[float] = []
-    lessor.on_renewed = lambda _lease_ids, now: notifications.append(now)
+    observe(lessor, renewed=lambda _lease_ids, now: notifications.append(now))
     lessor.cleared([1], 2.0)
     assert (notifications, lessor.remaining_s(1, 2.0)) == ([], 10.0)

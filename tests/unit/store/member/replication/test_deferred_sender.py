@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.store.member.limits import DEFERRED_SEND_BYTES, DEFERRED_SEND_DELAY_S
-from kvstore.store.member.replication.commit_notices import CommitNotifier
+from kvstore.store.member.limits import (
+    DEFERRED_SEND_BYTES,
+    DEFERRED_SEND_DELAY_S,
+    FOLLOWER_ACTIVE_S,
+)
 from kvstore.store.member.replication.deferred_sender import DeferredSender
-from raft.messages import Append, AppendReply, ForwardRead, Heartbeat, HeartbeatReply
+from raft.messages import Append, AppendReply, CommitNotice, ForwardRead, Heartbeat, HeartbeatReply
 from raft.types import Entry
 from tests.unit.store.member.manual_loop import HandLoop
 
@@ -23,22 +26,19 @@ class Leader:
         self.loop, self.voters, self.term, self.last, self.round = HandLoop(), voters, 1, 0, 0
         self.sent = {peer: [] for peer in (*voters[1:], LEARNER)}
         self.forwarded = dict.fromkeys(self.sent, 0)
-        self.notices = CommitNotifier(
+        self.sender = DeferredSender(
             self.loop, lambda to, sent: self.sent[to].extend(sent), self.forwarded.get
         )
-        self.sender = DeferredSender(self.loop, self.notices.send, self.notices)
         self.write()
         for peer in self.sent:
             self.acknowledge(peer)
             self.sent[peer].clear()
 
     def send(self, message):
-        self.notices.on_send(message.to, [message])
         self.sender.send(message.to, [message])
 
     def receive(self, message):
         self.sender.received([message], self.term, self.voters)
-        self.notices.received([message])
 
     def write(self, count=1, data=b"x"):
         before, self.last = self.last, self.last + count
@@ -159,6 +159,21 @@ def test_forwarded_write_reaches_a_majority_at_once_and_the_rest_after_a_delay(v
         }
         leader.loop.run(DEFERRED_SEND_DELAY_S)
         assert all(leader.appends(peer) == [[2]] for peer in leader.sent)
+
+
+def test_follower_is_deferred_again_once_its_clients_are_served() -> None:
+    leader = Leader()
+    leader.forward(SLOW)
+    leader.send(CommitNotice(LEADER, SLOW, 1, leader.last))
+    leader.sent[SLOW].clear()
+    leader.write()
+    assert not leader.sent[SLOW]
+
+    leader.receive(ForwardRead(SLOW, LEADER, 1, [7]))
+    leader.loop.run(FOLLOWER_ACTIVE_S + STEP_S)
+    leader.write()
+    leader.write()
+    assert leader.appends(SLOW) == [[3], [4]]
 
 
 def test_append_never_overtakes_deferred_appends() -> None:

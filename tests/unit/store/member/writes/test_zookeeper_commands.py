@@ -29,13 +29,13 @@ async def test_command_is_not_proposed_before_its_feature_is_enabled(tmp_path: P
         assert znodes.read_outcome(result.body).code == Code.OK
 
 
-@pytest.mark.parametrize("is_node", [False, True])
+@pytest.mark.parametrize("has_put", [False, True])
 @pytest.mark.patches
 @on_loop
-async def test_batch_that_puts_an_encoded_node_is_not_held(tmp_path: Path, is_node: bool) -> None:
-    """Its ACL may be too long to cache, so that each later check would decode it again."""
+async def test_cached_nodes_are_cheap_only_until_a_put(tmp_path: Path, has_put: bool) -> None:
+    """The put's ACL may be too long to cache, so that each later check would decode it again."""
     acl = tuple(znodes.Acl(31, "world", "anyone") for _ in range(znodes.ACL_ENTRIES_MAX))
-    value = znodes.node_value(znodes.NodeRecord(b"", acl, 0, 0), 0) if is_node else b"data"
+    value = znodes.node_value(znodes.NodeRecord(b"", acl, 0, 0), 0)
     put = PutRequest(key=znodes.Keys(PREFIX).node("/a"), value=value).SerializeToString()
     create = znodes.write_payload(PREFIX, 0, 0, (), [Create("/a")])
     checks = znodes.writes_payload(PREFIX, 0, 0, (), [[znodes.Check("/a", -1)]] * 10)
@@ -46,8 +46,10 @@ async def test_batch_that_puts_an_encoded_node_is_not_held(tmp_path: Path, is_no
         with patch.object(node.machine, "begin", wraps=node.machine.begin) as begin:
             await asyncio.gather(
                 node.write_async(CommandKind.ZNODES, checks),  # The first proposal goes alone.
-                node.write_async(CommandKind.PUT, put),
+                node.write_async(
+                    *((CommandKind.PUT, put) if has_put else (CommandKind.ZNODES, checks))
+                ),
                 node.write_async(CommandKind.ZNODES, checks),
             )
         assert len(begin.call_args.args[0]) > 1
-        assert begin.call_args.kwargs.get("hold", False) is not is_node
+        assert begin.call_args.kwargs.get("hold", False) is not has_put

@@ -1,35 +1,17 @@
-"""Predicts the result of a committed entry before it is applied.
+"""Counts the keys that an entry names, without applying it.
 
-A long entry, such as the deletion of a million keys, delays the entries after it. The outcome of
-most of those is already determined: they are committed and cannot be replaced, and a simple put
-succeeds in any state. Its response is just the next revision.
-
-A result is *certain* only if it follows from the entry and the preceding revision:
-
-- A permitted put without a lease or ignore flags succeeds and uses one revision. Its response body
-  is empty unless it requests the previous value, which is not known yet.
-- Lease commands that delete nothing, compactions, member attributes and the cluster version use no
-  revision and cannot make such a put fail. Their own responses are not predicted.
-
-Everything else (transactions, deletions, puts with a lease, alarms, membership changes) depends on
-the state, as do all entries after it. The same applies to commands that change users or
-authentication, so the permissions of a put are known in advance. The caller must ensure that no
-alarm is active.
+An entry that names only a few keys is fast in any state, so its batch may be held (see `machine`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from kvstore.errors import EtcdError, detach
-from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
-from kvstore.store.statemachine.auth.checks import check_put_key
-from kvstore.store.statemachine.auth.permissions import ANONYMOUS
+from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, TxnRequest
 from kvstore.store.statemachine.auth.principal import split
-from kvstore.store.statemachine.auth.state import AuthState
 from kvstore.store.statemachine.command import CommandKind, batch_length, decode
 from kvstore.store.statemachine.znodes.payloads import payload_weight
 from raft.types import Entry, EntryKind
@@ -41,61 +23,6 @@ _SMALL_TXN_VALUES: Final = 6
 any state."""
 
 _VALUE: Final = Compare.VALUE
-_TXN: Final = bytes((CommandKind.TXN,))
-_WITHOUT_REVISION: Final = frozenset(
-    (
-        CommandKind.LEASE_GRANT,
-        CommandKind.LEASE_CHECKPOINT,
-        CommandKind.LEADER_CHECKPOINTS,
-        CommandKind.COMPACT,
-        CommandKind.MEMBER_ATTRIBUTES,
-        CommandKind.CLUSTER_VERSION,
-    )
-)
-
-
-class Prediction(NamedTuple):
-    """The predictable part of an entry's result."""
-
-    request_id: int
-    revision: int
-    """The store's revision after the entry."""
-    complete: bool
-    """Whether the whole response is known: success at `revision`, with an empty body."""
-
-
-def predict(entry: Entry, revision: int, auth: AuthState | None = None) -> Prediction | None:
-    """Predicts the result of `entry` at `revision`. Returns None if it depends on the state.
-
-    `auth` is the state before the entry. It may be omitted only if authentication is disabled.
-    """
-    if entry.kind != EntryKind.NORMAL or entry.data[:1] == _TXN:
-        return None
-    command = decode(entry.data)
-    if command is None:
-        return Prediction(0, revision, False)
-    kind, request_id, payload = command
-    if kind in _WITHOUT_REVISION:
-        return Prediction(request_id, revision, False)
-    principal = None
-    if kind == CommandKind.AS_USER and auth is not None:
-        kind, principal, payload = split(payload)
-    if kind != CommandKind.PUT:
-        return None
-    try:
-        put = PutRequest.FromString(payload)
-        if auth is not None and auth.enabled:
-            permissions = ANONYMOUS if principal is None else auth.permissions_of(principal)
-            if permissions is not None:
-                check_put_key(permissions, put)
-    except DecodeError:
-        return None
-    except EtcdError as error:
-        detach(error)
-        return None
-    if put.lease or put.ignore_value or put.ignore_lease:
-        return None
-    return Prediction(request_id, revision + 1, not put.prev_kv)
 
 
 def keys_named(

@@ -1,0 +1,103 @@
+"""The components that are notified of what a member applies, before any client gets a response.
+
+All callbacks run synchronously on the event loop, in the middle of the member's work. They must not
+block or raise, and must defer any slow work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Protocol
+
+from kvstore.store.statemachine import AuthState, Change, Login
+from kvstore.store.statemachine.limits import OBSERVED_CHANGES_MAX
+
+type ChangeCallback = Callable[[Sequence[Change] | None], None]
+"""Receives changes in order. None means that there were too many to list, or that the whole state
+was replaced, so the receiver must reload it."""
+type AuthCallback = Callable[[AuthState, Sequence[Login]], None]
+
+
+class Overlay(Protocol):
+    """The layer on top of a member, which is the registry. It also takes part in lease expiry."""
+
+    def changed(self, changes: Sequence[Change] | None) -> None:
+        """Receives all changes (see `ChangeCallback`), before the other subscribers."""
+
+    def members_changed(self) -> None:
+        """Called after a change to the members or their attributes has been applied."""
+
+    def leadership_changed(self, is_leader: bool) -> None:
+        """Called when this member gains (True) or loses (False) leadership."""
+
+    def renewed(self, lease_ids: Sequence[int], now: float) -> None:
+        """Called on the leader when leases are renewed at lease time `now`."""
+
+    def holds_lease(self, lease_id: int) -> bool:
+        """Returns whether to keep a lease alive and renewable past its deadline. Leader only."""
+
+
+class Observers:
+    """The subscribers of one member. They come and go while it runs."""
+
+    def __init__(self) -> None:
+        self._overlay: Overlay | None = None
+        self._subscribers: list[tuple[ChangeCallback, tuple[bytes, ...]]] = []
+        self._auth_subscribers: list[AuthCallback] = []
+
+    # ---- subscribing -----------------------------------------------------------------------
+
+    def attach(self, overlay: Overlay) -> None:
+        """Makes `overlay` the member's only overlay."""
+        self._overlay = overlay
+
+    def subscribe(
+        self, callback: ChangeCallback, prefixes: tuple[bytes, ...] = ()
+    ) -> Callable[[], None]:
+        """Passes the changes under `prefixes`, or all changes, to `callback`. Returns a function
+        that ends the subscription.
+
+        With `prefixes`, `callback` also receives None for more than OBSERVED_CHANGES_MAX changes.
+        """
+        subscriber = (callback, prefixes)
+        self._subscribers.append(subscriber)
+        return partial(self._subscribers.remove, subscriber)
+
+    def subscribe_to_auth(self, callback: AuthCallback) -> None:
+        """Passes each new authentication state, and each login, to `callback`."""
+        self._auth_subscribers.append(callback)
+
+    # ---- notifying -------------------------------------------------------------------------
+
+    def changed(self, changes: Sequence[Change] | None) -> None:
+        """Reports the changes of a batch."""
+        if self._overlay is not None:
+            self._overlay.changed(changes)
+        for callback, prefixes in self._subscribers:
+            if changes is None or not prefixes:
+                callback(changes)
+                continue
+            matching = [change for change in changes if change.key.startswith(prefixes)]
+            if matching:
+                callback(matching if len(matching) <= OBSERVED_CHANGES_MAX else None)
+
+    def auth_changed(self, auth: AuthState, logins: Sequence[Login]) -> None:
+        for callback in self._auth_subscribers:
+            callback(auth, logins)
+
+    def members_changed(self) -> None:
+        if self._overlay is not None:
+            self._overlay.members_changed()
+
+    def leadership_changed(self, is_leader: bool) -> None:
+        if self._overlay is not None:
+            self._overlay.leadership_changed(is_leader)
+
+    def renewed(self, lease_ids: Sequence[int], now: float) -> None:
+        if self._overlay is not None:
+            self._overlay.renewed(lease_ids, now)
+
+    def holds_lease(self, lease_id: int) -> bool:
+        """Returns whether the overlay keeps a lease alive although its deadline has passed."""
+        return self._overlay is not None and self._overlay.holds_lease(lease_id)
