@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import re
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -291,6 +292,26 @@ def split_address(config: ServiceConfig) -> ServiceConfig:
     except BadAddressError as error:
         raise ConfigError(str(error)) from None
     return replace(config, address=address, ports=ports)
+
+
+def detect_local_address(endpoints: Iterable[str]) -> str:
+    """Returns the local IP address used to reach the first routable endpoint. Raises
+    ConfigError."""
+    from kvstore.client.transport.endpoints import outgoing_address, parse_endpoints
+
+    targets = [each.target for each in parse_endpoints(endpoints)]
+    with contextlib.suppress(ValueError):
+        return outgoing_address(*targets)
+    raise ConfigError("cannot detect this host's address: no route to any endpoint; set --address")
+
+
+def parse_flag(flag: str, parse: Callable[..., Any], *values: Any, **limits: Any) -> Any:
+    """Parses a flag's value with `parse`, and prefixes any ConfigError message with the flag
+    name."""
+    try:
+        return parse(*values, **limits)
+    except ConfigError as error:
+        raise ConfigError(f"{flag}: {error}") from None
 
 
 def parse_ports(values: Iterable[str]) -> dict[str, int]:

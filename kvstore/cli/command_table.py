@@ -65,7 +65,7 @@ COMMANDS: Mapping[str, CommandEntry] = MappingProxyType(
             _COMMANDS + "lock_elect", "elect", "Campaign in or observe a leader election.", _LEASES
         ),
         "agent": CommandEntry(
-            "kvstore.agent.commands.run",
+            _COMMANDS + "agent.run",
             "agent",
             "Register applications without code changes.",
             _SERVICES,

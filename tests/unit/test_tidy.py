@@ -47,13 +47,6 @@ PACKAGES: dict[str, set[str]] = {
     "kvstore.client": {"kvstore.model"},
     "kvstore.integrations": {"kvstore.model", "kvstore.client"},
     "kvstore.agent": {"kvstore.model", "kvstore.security", "kvstore.client"},
-    "kvstore.agent.commands": {
-        "kvstore.model",
-        "kvstore.client",
-        "kvstore.agent",
-        "kvstore.cli",
-        "kvstore.server",
-    },
     "kvstore.server": {*BELOW_FRONTENDS, *STORE, "kvstore.frontends"},
     "kvstore.testing": {"kvstore.client", "kvstore.server"},
     "kvstore.cli": BELOW_FRONTENDS - {"kvstore.store.member"}
@@ -76,7 +69,6 @@ for extension in installed():
 # its package's interface.
 CORE_INTERFACE = {
     "kvstore",
-    "kvstore.agent.commands.common",
     "kvstore.agent.config_file",
     "kvstore.agent.importer.destination",
     "kvstore.agent.importer.http_client",
@@ -105,6 +97,7 @@ CORE_INTERFACE = {
     "kvstore.base.parsing.text_files",
     "kvstore.base.paths",
     "kvstore.base.versions",
+    "kvstore.cli.agent_runner",
     "kvstore.cli.backup_files",
     "kvstore.cli.import_sources",
     "kvstore.cli.interface",
@@ -326,8 +319,7 @@ def test_runtime_is_private_to_the_member_package() -> None:
 
 def test_no_import_cycles_between_packages() -> None:
     def top(name: str) -> str:
-        is_separate = name.startswith(("kvstore.extensions.", "kvstore.agent.commands"))
-        return name if is_separate else ".".join(name.split(".")[:2])
+        return name if name.startswith("kvstore.extensions.") else ".".join(name.split(".")[:2])
 
     below: dict[str, set[str]] = {}
     for package, others in PACKAGES.items():
@@ -353,6 +345,8 @@ def test_layer_check_rejects_forbidden_imports() -> None:
     assert not allowed("kvstore.frontends.grpc.services.kv", "kvstore.store.statemachine.machine")
     assert not allowed("kvstore.client.kv", "kvstore.store.member.member")
     assert not allowed("kvstore.cli.main", "kvstore.store.member.member")
+    assert not allowed("kvstore.agent.agent", "kvstore.cli.context")
+    assert not allowed("kvstore.agent.agent", "kvstore.server.logging")
     assert allowed("kvstore.store.member.member", "raft.node")
     assert not allowed("kvstore.server.daemon", "kvstore.extensions.mesh.component")
     assert not allowed("kvstore.extensions.eureka.app", "kvstore.extensions.consul.app")

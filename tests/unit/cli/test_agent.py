@@ -8,7 +8,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from kvstore.agent.commands.run import agent
+from kvstore.cli.commands.agent.run import agent
 from kvstore.cli.main import cli
 from kvstore.cli.options import DURATION, GlobalOption
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import click
 
-from kvstore.agent.commands.common import LOG_LEVEL, logging_to_stderr
 from kvstore.agent.config import ConfigError
 from kvstore.agent.environment import drop_credentials
 from kvstore.agent.on_change.settings import (
@@ -19,6 +18,7 @@ from kvstore.agent.on_change.settings import (
     Settings,
     parse_services,
 )
+from kvstore.cli.agent_runner import LOG_LEVEL, logging_to_stderr
 from kvstore.cli.commands.service.group import service
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, bad_args

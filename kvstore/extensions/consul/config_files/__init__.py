@@ -11,8 +11,8 @@ from typing import Any
 
 import click
 
-from kvstore.agent.commands.common import logging_to_stderr
 from kvstore.agent.interface import AgentAddon, ConfigError, HostAgent, ServiceConfig
+from kvstore.cli.agent_runner import logging_to_stderr
 from kvstore.cli.interface import Session
 
 _LISTENER_OPTIONS = (

@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from kvstore.agent.commands.common import detect_local_address
 from kvstore.agent.interface import (
     CALL_MAX_S,
     CALL_MIN_S,
@@ -33,6 +32,7 @@ from kvstore.agent.interface import (
     AgentExit,
     ConfigError,
     StartError,
+    detect_local_address,
 )
 from kvstore.base.async_interface import (
     BACKLOG,

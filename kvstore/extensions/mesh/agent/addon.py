@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from kvstore.agent.commands.common import parse_flag
 from kvstore.agent.interface import (
     AgentAddon,
     AgentConfig,
@@ -27,6 +26,7 @@ from kvstore.agent.interface import (
     ServiceConfig,
     check_port,
     combine_options,
+    parse_flag,
     parse_listen,
     parse_ports,
 )

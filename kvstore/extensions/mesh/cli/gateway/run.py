@@ -9,13 +9,6 @@ from typing import Any
 
 import click
 
-from kvstore.agent.commands.common import (
-    LOG_LEVEL,
-    config_errors_as_usage,
-    detect_local_address,
-    parse_flag,
-    run_agent,
-)
 from kvstore.agent.interface import (
     AgentConfig,
     AgentExit,
@@ -25,10 +18,13 @@ from kvstore.agent.interface import (
     check_label,
     check_seconds,
     default_id,
+    detect_local_address,
+    parse_flag,
     parse_listen,
     parse_pairs,
 )
 from kvstore.base.parsing.go_values import BadValueError, parse_size
+from kvstore.cli.agent_runner import LOG_LEVEL, config_errors_as_usage, run_agent
 from kvstore.cli.interface import Session, emit, importing_grpc
 from kvstore.cli.service_output.interface import namespace_option
 from kvstore.extensions.mesh.agent.addon import envoy_config, envoy_options

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvstore.agent.commands.common import LOG_LEVEL, run_agent
 from kvstore.agent.interface import AgentExit
+from kvstore.cli.agent_runner import LOG_LEVEL, run_agent
 from kvstore.cli.interface import Session, importing_grpc
 from kvstore.cli.service_output.interface import namespace_option
 from kvstore.extensions.mesh.cli.mesh.group import mesh

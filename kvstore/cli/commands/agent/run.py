@@ -15,15 +15,6 @@ import click
 
 from kvstore.agent.accounts import check_privileges, find_account
 from kvstore.agent.addon import AgentAddon, OptionDecorator, addons, combine_options
-from kvstore.agent.commands.common import (
-    LOG_LEVEL,
-    config_errors_as_usage,
-    detect_local_address,
-    parse_flag,
-    run_agent,
-)
-from kvstore.agent.commands.containers import containers
-from kvstore.agent.commands.kubernetes import kubernetes
 from kvstore.agent.config import (
     AgentConfig,
     ClusterConfig,
@@ -33,14 +24,19 @@ from kvstore.agent.config import (
     check_label,
     check_seconds,
     default_id,
+    detect_local_address,
     distinct_checks,
     make_check,
+    parse_flag,
     parse_pairs,
     parse_ports,
     parse_probe,
     split_address,
 )
 from kvstore.agent.exits import AgentExit
+from kvstore.cli.agent_runner import LOG_LEVEL, config_errors_as_usage, run_agent
+from kvstore.cli.commands.agent.containers import containers
+from kvstore.cli.commands.agent.kubernetes import kubernetes
 from kvstore.cli.context import Session
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import (

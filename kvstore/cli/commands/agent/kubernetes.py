@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.agent.commands.common import LOG_LEVEL, run_agent
 from kvstore.agent.exits import AgentExit
 from kvstore.base.parsing.go_values import parse_list
+from kvstore.cli.agent_runner import LOG_LEVEL, run_agent
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError
 from kvstore.cli.grpc_log import importing_grpc

@@ -8,18 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.agent.commands.common import (
-    LOG_LEVEL,
-    config_errors_as_usage,
-    detect_local_address,
-    run_agent,
-)
 from kvstore.agent.config import (
     ConfigError,
     check_label,
     check_seconds,
+    detect_local_address,
 )
 from kvstore.agent.exits import AgentExit
+from kvstore.cli.agent_runner import LOG_LEVEL, config_errors_as_usage, run_agent
 from kvstore.cli.context import Session
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import (

@@ -1,11 +1,11 @@
-"""Shared setup for commands that run an agent: flags, logging, the client and exit codes."""
+"""Runs an agent from a command: logging, the client and exit codes."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -27,17 +27,6 @@ LOG_LEVEL = click.option(
     show_default=True,
     help="Minimum severity of log messages.",
 )
-
-
-def detect_local_address(endpoints: Iterable[str]) -> str:
-    """Returns the local IP address used to reach the first routable endpoint. Raises
-    ConfigError."""
-    from kvstore.client.transport.endpoints import outgoing_address, parse_endpoints
-
-    targets = [each.target for each in parse_endpoints(endpoints)]
-    with contextlib.suppress(ValueError):
-        return outgoing_address(*targets)
-    raise ConfigError("cannot detect this host's address: no route to any endpoint; set --address")
 
 
 def run_agent(
@@ -78,15 +67,6 @@ def logging_to_stderr(session: Session, level: str) -> Iterator[None]:
         yield
     finally:
         log.stop()
-
-
-def parse_flag(flag: str, parse: Callable[..., Any], *values: Any, **limits: Any) -> Any:
-    """Parses a flag's value with `parse`, and prefixes any ConfigError message with the flag
-    name."""
-    try:
-        return parse(*values, **limits)
-    except ConfigError as error:
-        raise ConfigError(f"{flag}: {error}") from None
 
 
 @contextlib.contextmanager
