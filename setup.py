@@ -35,6 +35,7 @@ COMPILED = {
     "kvstore/store/statemachine/compaction": "sweep key_sweep dead_ranges overwritten",
     "kvstore/store/statemachine/reads": "folder_cache key_counts range_cache ranges view",
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
+    "kvstore/store/statemachine/consul": "locks records",
     "kvstore/store/statemachine/znodes": "acls commands estimates paths payloads reads records "
     "transaction",
     "kvstore/store/backup": "bbolt_pages buckets",

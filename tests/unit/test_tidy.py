@@ -127,6 +127,7 @@ CORE_INTERFACE = {
     "kvstore.store.member.interface",
     "kvstore.store.statemachine",
     "kvstore.store.statemachine.auth.acl",
+    "kvstore.store.statemachine.consul.records",
     "kvstore.store.statemachine.znodes",
 }
 CLIENT_INTERFACE = {

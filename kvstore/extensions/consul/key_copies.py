@@ -14,15 +14,11 @@ from kvstore.extensions.consul.checks.definitions import CheckDefinition
 from kvstore.extensions.consul.checks.states import definitions_of, leased_checks
 from kvstore.extensions.consul.model.instance_data import consul_data, node_of
 from kvstore.extensions.consul.model.keys import (
-    DELAYS,
     EVENTS,
     IMPORTED,
-    LOCKS,
     NOTES,
     QUERIES,
-    SESSIONS,
     ConsulEntry,
-    Session,
     StoredValue,
     assemble_entry,
     note_of,
@@ -40,6 +36,7 @@ from kvstore.model.key_copies import (
     Rule,
 )
 from kvstore.pb.kv_pb2 import KeyValue
+from kvstore.store.statemachine.consul.records import DELAYS, LOCKS, SESSIONS, Session
 
 _IN_USE: Final = "a Consul session depends on it"
 _COPIED_TTL: Final = b"%010d"

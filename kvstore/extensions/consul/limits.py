@@ -101,8 +101,6 @@ SESSION_TTL_MIN_S: Final = 10
 SESSION_TTL_MAX_S: Final = 86_400
 SESSION_TTLS: Final = 2
 """A session expires after this multiple of its TTL without a renewal. Consul clients rely on it."""
-LOCK_DELAY_MAX_S: Final = 60.0
-"""Longer lock delays are capped, here and in the state machine, because none can be canceled."""
 PERMANENT_LEASE_TTL_S: Final = 9_000_000_000
 """The maximum lease TTL, used for sessions without a TTL."""
 EVENTS_MAX: Final = 256

@@ -12,7 +12,6 @@ from kvstore.errors import LEASE_NOT_FOUND, PROPOSAL_DROPPED, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.flags import ConsulSettings
 from kvstore.extensions.consul.model.keys import (
-    LOCKS,
     NOTES,
     StoredValue,
     assemble_entry,
@@ -38,6 +37,7 @@ from kvstore.pb.rpc_pb2 import (
 from kvstore.registry.interface import PRINCIPAL, not_written, permit_key
 from kvstore.store.member.interface import Member, ReadResult, awaited, read_metered
 from kvstore.store.statemachine import ApplyResult, CommandKind, Job, StateView, UserPermissions
+from kvstore.store.statemachine.consul.records import LOCKS
 
 # ---- keys ----------------------------------------------------------------------------------------
 

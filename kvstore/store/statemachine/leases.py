@@ -12,7 +12,6 @@ difference if all members have the same settings.
 
 from __future__ import annotations
 
-import re
 import struct
 from collections.abc import Callable, Mapping
 from sys import getsizeof
@@ -20,19 +19,14 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.base.protobuf_wire import int_field
-from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import LeaseCheckpointRequest, LeaseGrantRequest
 from kvstore.store.statemachine.command import CommandError
+from kvstore.store.statemachine.consul.locks import RESTORED_SESSION_TTL_S, HeldLocks, has_session
 from kvstore.store.statemachine.features import LOCK_DELAYS
 from kvstore.store.statemachine.jobs import Job
-from kvstore.store.statemachine.limits import (
-    LEASE_TTL_MAX_S,
-    LOCK_DELAY_MAX_NS,
-    SLICE_DELETES,
-    SLICE_RECORDS,
-)
+from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S, SLICE_DELETES, SLICE_RECORDS
 from kvstore.store.statemachine.tables import LEASE_KEYS, LEASES, lease_id, ordered_key, prefix_end
-from kvstore.store.statemachine.write_txn import Lease, LostLock, PendingState
+from kvstore.store.statemachine.write_txn import Lease, PendingState
 from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
@@ -46,12 +40,6 @@ _GRANT_TTL_FIELD = 3
 _FINAL_TTL: Final = int_field(1000, 1)
 """A flag in a field number that LeaseGrantRequest does not define."""
 
-_LOCKS: Final = b"/kvstore/consul/locks/"
-_SESSIONS: Final = b"/kvstore/consul/sessions/"
-_DELAYS: Final = b"/kvstore/consul/delays/"
-_LOCK_DELAY: Final = re.compile(rb'"LockDelay": ?(\d{1,40})')
-"""Finds a session's delay. Unlike a JSON parser, it behaves the same in every build."""
-_ENDED_SESSION_TTL_S: Final = 15
 _KEY_STEP_BYTES: Final = 256
 """A long key is stored in segments. This many bytes of it cost as much as deleting a short key, or
 as scanning four."""
@@ -102,11 +90,8 @@ def end_lease(txn: WriteTxn, lease: Lease) -> None:
 
     A Consul session without a TTL would keep its locks forever, so it gets one.
     """
-    session_key = lease_id(lease.id) + _SESSIONS
-    if lease.ttl_s >= LEASE_TTL_MAX_S and txn.seek(
-        LEASE_KEYS, session_key, prefix_end(session_key)
-    ):
-        lease = lease._replace(ttl_s=_ENDED_SESSION_TTL_S)
+    if lease.ttl_s >= LEASE_TTL_MAX_S and has_session(txn, lease.id):
+        lease = lease._replace(ttl_s=RESTORED_SESSION_TTL_S)
     put_lease(txn, lease._replace(ended=True))
 
 
@@ -150,8 +135,7 @@ def revoke(pending: PendingState, number: int) -> Job[None]:
         raise errors.LEASE_NOT_FOUND
     prefix = lease_id(number)
     stop = prefix_end(prefix)
-    locks: list[bytes] = []
-    delay_ns = 0
+    locks = HeldLocks()
     while True:
         # Deleting a key detaches it from the lease, so each pass starts from the beginning.
         keys, left = [], SLICE_DELETES
@@ -159,11 +143,7 @@ def revoke(pending: PendingState, number: int) -> Job[None]:
             keys.append(attached[len(prefix) :])
             if (left := left - 1 - len(attached) // _KEY_STEP_BYTES) <= 0:
                 break
-        for key in keys:
-            if key.startswith(_LOCKS):
-                locks.append(key[len(_LOCKS) :])
-            elif locks and key.startswith(_SESSIONS):
-                delay_ns = _lock_delay_ns(pending, key)
+        locks.collect(pending, keys)
         pending.deletes += len(keys)
         if len(keys) == 1:  # Most leases have one key, for which the bulk path is slower.
             pending.delete(keys[0], number)
@@ -174,32 +154,22 @@ def revoke(pending: PendingState, number: int) -> Job[None]:
         if left > 0:
             break
         yield
-    if delay_ns:
-        yield from _delay_locks(pending, locks, delay_ns)
+    if locks.delay_ns:
+        yield from _delay_locks(pending, locks)
     delete_lease(pending, number)
 
 
-def _lock_delay_ns(pending: PendingState, session_key: bytes) -> int:
-    version = pending.newest(session_key)
-    assert version is not None, "a key that is attached to a lease does not exist"
-    found = _LOCK_DELAY.search(KeyValue.FromString(pending.stored(version)).value)
-    return min(int(found[1]), LOCK_DELAY_MAX_NS) if found else 0
-
-
-def _delay_locks(pending: PendingState, keys: list[bytes], delay_ns: int) -> Job[None]:
-    """Reports lost locks, and stores a record for each. The records share a new lease, whose expiry
-    removes them without a wall clock."""
-    revision, is_stored = pending.revision + 1, LOCK_DELAYS in pending.state.features
-    pending.lost_locks += [LostLock(key, revision, delay_ns, is_stored) for key in keys]
+def _delay_locks(pending: PendingState, locks: HeldLocks) -> Job[None]:
+    """Starts the delay of lost locks. Their records share a new lease, whose expiry removes them
+    without a wall clock."""
+    is_stored = LOCK_DELAYS in pending.state.features
+    locks.report_lost(pending, is_stored)
     if is_stored:
-        number = _FIRST_DELAY_LEASE + revision
+        number = _FIRST_DELAY_LEASE + pending.revision + 1
         while pending.lease(number) is not None:
             number += 1
-        create_lease(pending, number, -(-delay_ns // 10**9))
-        for at, key in enumerate(keys, 1):
-            pending.put(_DELAYS + key, b"%d" % delay_ns, number, pending.newest(_DELAYS + key))
-            if at % SLICE_DELETES == 0:
-                yield
+        create_lease(pending, number, -(-locks.delay_ns // 10**9))
+        yield from locks.store_delays(pending, number)
 
 
 def expire(pending: PendingState, numbers: list[int]) -> Job[None]:

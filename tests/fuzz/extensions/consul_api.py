@@ -21,7 +21,7 @@ from kvstore.extensions.consul.kv.operations import (
     PreconditionError,
 )
 from kvstore.extensions.consul.kv.store import transaction
-from kvstore.extensions.consul.model.keys import ConsulEntry, Session, StoredEntry, new_id
+from kvstore.extensions.consul.model.keys import ConsulEntry, StoredEntry, new_id
 from kvstore.extensions.consul.model.services import instance_of, service_of
 from kvstore.extensions.consul.prepared_queries import find_query, read_query, stored_query
 from kvstore.extensions.consul.sessions.endpoints import read_session
@@ -30,6 +30,7 @@ from kvstore.frontends.http.api_base import ApiError
 from kvstore.model.instances import Status, check, decode, encode
 from kvstore.model.names import ValidationError
 from kvstore.store.statemachine import run
+from kvstore.store.statemachine.consul.records import Session
 from tests.fuzz.registry import Target, stateless
 
 __all__ = ("TARGETS",)

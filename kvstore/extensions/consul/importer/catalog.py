@@ -23,7 +23,7 @@ from kvstore.client.aio import AsyncClient
 from kvstore.extensions.consul.catalog.nodes import ALIVE, ConsulNode
 from kvstore.extensions.consul.importer.records import RecordCopies, if_permitted
 from kvstore.extensions.consul.model.instance_data import node_of
-from kvstore.extensions.consul.model.keys import SESSIONS, ConsulEntry, Session
+from kvstore.extensions.consul.model.keys import ConsulEntry
 from kvstore.extensions.consul.model.services import (
     instance_id,
     instance_of,
@@ -32,6 +32,7 @@ from kvstore.extensions.consul.model.services import (
 )
 from kvstore.model.instances import Instance, Status
 from kvstore.model.interface import NODES_PREFIX, ValidationError, node_key, node_of_key
+from kvstore.store.statemachine.consul.records import SESSIONS, Session
 
 _CATALOG: Final = "/v1/catalog/services"
 _CHECKS: Final = "/v1/health/state/any"

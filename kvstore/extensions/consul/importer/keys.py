@@ -23,9 +23,10 @@ from kvstore.cli.service_output.interface import print_notes
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.consul.importer.catalog import INDEX, wait_for_change
 from kvstore.extensions.consul.importer.records import RecordCopies, if_permitted
-from kvstore.extensions.consul.model.keys import NOTES, RELEASE, ConsulEntry, key_text
+from kvstore.extensions.consul.model.keys import NOTES, ConsulEntry, key_text
 from kvstore.extensions.consul.model.prepared_queries import QUERIES, Query, lookup_name, read_query
 from kvstore.model.interface import ValidationError
+from kvstore.store.statemachine.consul.records import RELEASE
 
 _TOP_LEVEL: Final = "/v1/kv/?recurse&keys&separator=/"
 """A short list whose index changes with every key."""

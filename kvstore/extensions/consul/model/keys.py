@@ -1,13 +1,12 @@
-"""The storage layout of Consul's keys and sessions. Performs no I/O.
+"""The storage layout of Consul's keys, and the IDs of its sessions. Performs no I/O.
 
     /consul/kv/KEY                 the value, readable and writable by any etcd client
     /kvstore/consul/notes/KEY      its flags, lock index and `Held` as JSON, if nonzero
-    /kvstore/consul/locks/KEY      the ID of the holding session, on that session's lease
-    /kvstore/consul/delays/KEY     its lock delay in nanoseconds, on a lease that ends with it
-    /kvstore/consul/sessions/ID    a session, on its lease
     /kvstore/consul/events/ID      an event, on its own lease
     /kvstore/consul/queries/ID     a prepared query
     /kvstore/consul/imported/…     the mark of a copy from `service import`
+
+`kvstore.store.statemachine.consul.records` defines the keys of sessions, locks and lock delays.
 
 The first prefix is set by `--consul-kv-prefix`. Two rules let a client write the value without
 knowing about the other keys:
@@ -28,24 +27,25 @@ A session is a lease, so it and all keys attached to it expire together. Its ID 
 
 from __future__ import annotations
 
-import json
 import re
 from base64 import b64encode
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from kvstore.base.parsing import fast_json
 from kvstore.base.parsing.go_values import json_object
+from kvstore.store.statemachine.consul.records import DELAYS as DELAYS
+from kvstore.store.statemachine.consul.records import DELETE as DELETE
+from kvstore.store.statemachine.consul.records import LOCKS as LOCKS
+from kvstore.store.statemachine.consul.records import RELEASE as RELEASE
+from kvstore.store.statemachine.consul.records import SESSIONS as SESSIONS
+from kvstore.store.statemachine.consul.records import Session as Session
 
 # ---- keys ----------------------------------------------------------------------------------------
 
 
 ROOT: Final = b"/kvstore/consul/"
 NOTES: Final = ROOT + b"notes/"
-LOCKS: Final = ROOT + b"locks/"
-DELAYS: Final = ROOT + b"delays/"
-SESSIONS: Final = ROOT + b"sessions/"
 EVENTS: Final = ROOT + b"events/"
 QUERIES: Final = ROOT + b"queries/"
 IMPORTED: Final = ROOT + b"imported/"
@@ -173,91 +173,11 @@ def prefix_end(prefix: bytes) -> bytes:
     return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else b"\x00"
 
 
-# ---- sessions ------------------------------------------------------------------------------------
+# ---- session IDs ---------------------------------------------------------------------------------
 
 
-RELEASE: Final = "release"
-DELETE: Final = "delete"
-"""Session behaviors: what happens to a session's keys when it is invalidated."""
-
-_COMPACT: Final = json.JSONEncoder(separators=(",", ":"))
 _LEASE_BITS: Final = 64
 _CANONICAL_ID: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-
-
-class Session(NamedTuple):
-    """A Consul session, as created by a client."""
-
-    id: str
-    name: str = ""
-    node: str = ""
-    lock_delay_ns: int = 15_000_000_000
-    behavior: str = RELEASE
-    ttl: str = ""
-    """The TTL as the client wrote it. If empty, the session exists until it is destroyed."""
-    checks: Sequence[str] = ("serfHealth",)
-    service_checks: Sequence[str] = ()
-    legacy_checks: Sequence[str] = ()
-    """Check IDs from the fields `NodeChecks`, `ServiceChecks` and `Checks`. All three have the same
-    effect."""
-    node_created: int = 0
-    """The create revision of the node's record if it was registered in the catalog, or 0."""
-
-    @property
-    def check_ids(self) -> frozenset[str]:
-        """The checks whose failure invalidates the session."""
-        return frozenset((*self.checks, *self.service_checks, *self.legacy_checks))
-
-    def stored(self) -> bytes:
-        """Returns the stored representation."""
-        fields = self._json_fields()
-        if self.node_created:
-            fields["NodeCreateIndex"] = self.node_created
-        return _COMPACT.encode(fields).encode()
-
-    def to_json(self, revision: int) -> dict[str, Any]:
-        """Returns the JSON representation for Consul clients. Sessions are immutable."""
-        return {**self._json_fields(), "CreateIndex": revision, "ModifyIndex": revision}
-
-    def _json_fields(self) -> dict[str, Any]:
-        return {
-            "ID": self.id,
-            "Name": self.name,
-            "Node": self.node,
-            "LockDelay": self.lock_delay_ns,
-            "Behavior": self.behavior,
-            "TTL": self.ttl,
-            "NodeChecks": list(self.checks),
-            "ServiceChecks": [{"ID": id_, "Namespace": ""} for id_ in self.service_checks] or None,
-            **({"Checks": list(self.legacy_checks)} if self.legacy_checks else {}),
-        }
-
-    @classmethod
-    def read(cls, value: bytes) -> Session | None:
-        """Parses the output of `stored`. Returns None if the value is malformed."""
-        try:
-            fields = fast_json.loads(value)
-            return cls(
-                _of(str, fields, "ID"),
-                _of(str, fields, "Name"),
-                _of(str, fields, "Node"),
-                min(max(_of(int, fields, "LockDelay"), 0), 2**63 - 1),
-                _of(str, fields, "Behavior"),
-                _of(str, fields, "TTL"),
-                tuple(map(str, _of(list, fields, "NodeChecks"))),
-                tuple(_of(str, each, "ID") for each in fields.get("ServiceChecks") or ()),
-                tuple(map(str, fields.get("Checks") or ())),
-                _number(fields, "NodeCreateIndex"),
-            )
-        except ValueError, TypeError, KeyError, RecursionError:
-            return None
-
-
-def _of(kind: type, fields: Mapping[str, Any], name: str) -> Any:
-    value = fields[name]
-    if type(value) is not kind:
-        raise TypeError(name)
-    return value
 
 
 def new_id(lease: int, random: int) -> str:

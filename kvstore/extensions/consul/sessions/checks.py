@@ -23,13 +23,14 @@ from kvstore.extensions.consul.catalog.nodes import ALIVE
 from kvstore.extensions.consul.catalog.view import ConsulView, topic_of
 from kvstore.extensions.consul.checks.states import checks_of
 from kvstore.extensions.consul.key_cache import sync_keys
-from kvstore.extensions.consul.model.keys import SESSIONS, Session, prefix_end
+from kvstore.extensions.consul.model.keys import prefix_end
 from kvstore.extensions.consul.storage import Leases
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import ServerContext
 from kvstore.pb.kv_pb2 import Event
 from kvstore.registry.interface import PRINCIPAL
 from kvstore.store.statemachine import MEMBER
+from kvstore.store.statemachine.consul.records import SESSIONS, Session
 
 _LOG = logging.getLogger(__name__)
 _RETRY_S: Final = 0.5

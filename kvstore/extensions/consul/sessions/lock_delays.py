@@ -2,7 +2,7 @@
 
 The former holder may still be working, unaware that it lost the lock. The state machine starts the
 delay in the revision that ends the session, and stores it as a record on a new lease
-(`kvstore.store.statemachine.leases`). The delay is over when that lease expires.
+(`kvstore.store.statemachine.consul.locks`). The delay is over when that lease expires.
 
 A lease lasts whole seconds, and starts again under a new leader. Each member therefore also ends
 the delay once it has known of it for long enough. The first lock enables the records.
@@ -15,12 +15,14 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore.errors import EtcdError
-from kvstore.extensions.consul.limits import LOCK_DELAY_MAX_S
-from kvstore.extensions.consul.model.keys import LOCKS, StoredValue
+from kvstore.extensions.consul.model.keys import StoredValue
 from kvstore.store.member.interface import Member
 from kvstore.store.statemachine import LOCK_DELAYS, LostLock
+from kvstore.store.statemachine.consul.records import LOCKS, decode_delay
 
 _RETRY_S: Final = 2.0
+_RETAIN_S: Final = 60.0
+"""How long an expired timer is kept. A record that outlives its timer would start another."""
 
 
 class LockDelays:
@@ -49,9 +51,7 @@ class LockDelays:
     def is_delayed(self, key: bytes, record: StoredValue | None) -> bool:
         """Returns whether a key's lock delay is still running."""
         if record is not None:
-            is_valid = record.value[:20].isdigit()
-            delay_ns = min(int(record.value[:20]), int(LOCK_DELAY_MAX_S * 1e9)) if is_valid else 0
-            self._start(LostLock(key, record.modified, delay_ns, True))
+            self._start(LostLock(key, record.modified, decode_delay(record.value), True))
         if (timer := self._timers.get(key)) is None:
             return False
         lost, ends_at = timer
@@ -64,8 +64,7 @@ class LockDelays:
     def _start(self, lost: LostLock) -> None:
         if lost.key not in self._timers or self._timers[lost.key][0].revision < lost.revision:
             self._timers[lost.key] = lost, self._member.clock() + lost.delay_ns / 1e9
-            # A record that outlives its timer would start another.
-            retain_s = lost.delay_ns / 1e9 + LOCK_DELAY_MAX_S
+            retain_s = lost.delay_ns / 1e9 + _RETAIN_S
             asyncio.get_running_loop().call_later(retain_s, self._discard, lost)
 
     def _discard(self, lost: LostLock) -> None:

@@ -22,7 +22,7 @@ from kvstore.extensions.consul.checks.states import (
     leased_checks,
 )
 from kvstore.extensions.consul.model.instance_data import node_of
-from kvstore.extensions.consul.model.keys import LOCKS, NOTES, ConsulEntry, key_text, note_of
+from kvstore.extensions.consul.model.keys import NOTES, ConsulEntry, key_text, note_of
 from kvstore.extensions.consul.model.prepared_queries import stored_query
 from kvstore.extensions.consul.snapshot.archive import KEY, NODE, QUERY, SERVICE, Record
 from kvstore.extensions.consul.snapshot.state import (
@@ -49,6 +49,7 @@ from kvstore.registry.interface import (
 )
 from kvstore.store.member.interface import Member
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem
+from kvstore.store.statemachine.consul.records import LOCKS
 
 Records = dict[tuple[bytes, bytes], Record]
 """Records by kind and name."""

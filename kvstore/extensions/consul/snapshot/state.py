@@ -12,7 +12,6 @@ from kvstore.extensions.consul.checks.definitions import CheckDefinition
 from kvstore.extensions.consul.checks.states import definitions_of
 from kvstore.extensions.consul.model.instance_data import AGENT_MANAGED, consul_data
 from kvstore.extensions.consul.model.keys import (
-    LOCKS,
     NOTES,
     QUERIES,
     StoredValue,
@@ -36,6 +35,7 @@ from kvstore.model.interface import (
 )
 from kvstore.registry.interface import decrypt_checks
 from kvstore.store.member.interface import Member
+from kvstore.store.statemachine.consul.records import LOCKS
 
 PREFIXES: Final = {
     QUERY: QUERIES,

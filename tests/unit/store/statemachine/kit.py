@@ -77,6 +77,7 @@ _TINY = _resolve(
         "txn.SLICE_VALUES": 1,
         "write_txn.SLICE_DELETES": 1,
         "leases.SLICE_DELETES": 1,
+        "consul.locks.SLICE_DELETES": 1,
         "batch.SLICE_BATCH": 1,
         "leases.SLICE_RECORDS": 1,
         "hashing.SLICE_RECORDS": 1,

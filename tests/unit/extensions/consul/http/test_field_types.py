@@ -8,7 +8,8 @@ from functools import reduce
 from pathlib import Path
 from typing import Any
 
-from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, SESSIONS, Session
+from kvstore.extensions.consul.model.keys import EVENTS, QUERIES
+from kvstore.store.statemachine.consul.records import SESSIONS, Session
 from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import ConsulClient, serving
 from tests.unit.store.member.nodes import put

@@ -7,7 +7,6 @@ from typing import Any
 from kvstore.extensions.consul.kv.operations import KvOperation, PendingKeys
 from kvstore.extensions.consul.kv.store import transaction
 from kvstore.extensions.consul.model.keys import (
-    Session,
     StoredEntry,
     StoredValue,
     assemble_entry,
@@ -15,6 +14,7 @@ from kvstore.extensions.consul.model.keys import (
     new_id,
 )
 from kvstore.store.statemachine import run
+from kvstore.store.statemachine.consul.records import Session
 
 LEASE = 0x7DC9A20BCB56F602
 HOLDER = new_id(LEASE, 5)

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from kvstore.extensions.consul.catalog.backlog import Backlog
-from kvstore.extensions.consul.model.keys import Session
 from kvstore.extensions.consul.sessions.endpoints import read_session
+from kvstore.store.statemachine.consul.records import Session
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontend_users import Users
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving

@@ -6,10 +6,11 @@ import asyncio
 
 import pytest
 
-from kvstore.extensions.consul.model.keys import DELAYS, lease_of
+from kvstore.extensions.consul.model.keys import lease_of
 from kvstore.extensions.consul.sessions.lock_delays import LockDelays
 from kvstore.extensions.consul.storage import Leases
 from kvstore.store.statemachine import write_txn
+from kvstore.store.statemachine.consul.records import DELAYS
 from kvstore.store.statemachine.features import LOCK_DELAYS
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
