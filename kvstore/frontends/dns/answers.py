@@ -43,6 +43,7 @@ from kvstore.frontends.dns.names import (
     wire_name,
 )
 from kvstore.frontends.dns.records import Record
+from kvstore.frontends.dns.reverse import IndexKey, address_keys
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName, ServiceName
@@ -137,14 +138,14 @@ class AnswerBuilder:
         self,
         settings: DnsSettings,
         services: Services,
-        find: Callable[[bytes | str], Iterable[InstanceName]],
+        find: Callable[[IndexKey], Iterable[InstanceName]],
         random_bits: RandomBits,
     ) -> None:
         self._random_bits = random_bits
         self.settings = settings
         self.services = services
         self._find_at = find
-        """Returns candidate instances for an address or node, to be verified against the
+        """Returns candidate instances for one of the `index_keys`, to be verified against the
         catalog."""
         main = settings.main.wire
         self._name_server = b"\x02ns" + main
@@ -369,8 +370,12 @@ class AnswerBuilder:
 
     # ---- addresses -------------------------------------------------------------------------
 
-    def candidates(self, key: bytes | str) -> Iterator[Instance]:
-        """Yields the visible instances that the index lists under an address or node."""
+    def index_keys(self, value: bytes) -> set[IndexKey]:
+        """Returns the keys under which `candidates` finds the instance stored as `value`."""
+        return address_keys(value)
+
+    def candidates(self, key: IndexKey) -> Iterator[Instance]:
+        """Yields the visible instances that the index lists under a key."""
         for name in sorted(self._find_at(key)):
             entry = self.services.entry(name)
             if entry is not None and entry.instance is not None:

@@ -32,7 +32,7 @@ from kvstore.frontends.dns.names import (
     wire_name,
 )
 from kvstore.frontends.dns.responder import Responder
-from kvstore.frontends.dns.reverse import Run
+from kvstore.frontends.dns.reverse import IndexKey, Run
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import DnsSettings
 
@@ -51,6 +51,7 @@ __all__ = (
     "DnsServer",
     "DnsSettings",
     "FAR",
+    "IndexKey",
     "InstanceSelection",
     "Instances",
     "NAME_BYTES_MAX",

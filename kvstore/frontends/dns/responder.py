@@ -28,7 +28,7 @@ from kvstore.frontends.dns.limits import (
 from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.name_sources import Deferred, QuerySource, RemoteSource
 from kvstore.frontends.dns.names import NameKind, ParsedName, read_name
-from kvstore.frontends.dns.reverse import ReverseIndex, Run
+from kvstore.frontends.dns.reverse import IndexKey, ReverseIndex, Run
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.frontends.dns.wire import (
     EncodedAnswer,
@@ -78,7 +78,7 @@ class Responder:
         self._catalog = catalog
         self._run = run
         self._counts = counts
-        self._reverse = ReverseIndex(catalog, run)
+        self._reverse = ReverseIndex(catalog, run, self._index_keys)
         self.authorized_catalog = AuthorizedCatalog(catalog, settings.user)
         self.use_builder(AnswerBuilder)
         self.zones = dict(settings.zones)
@@ -102,10 +102,13 @@ class Responder:
         service is None if all queries are denied."""
 
     def use_builder(self, builder: type[AnswerBuilder]) -> None:
-        """Sets the class that builds answers. Call it before the first query."""
+        """Sets the class that builds answers. Call it before `start`."""
         self._answers = builder(
             self._settings, self.authorized_catalog, self._reverse.find, getrandbits
         )
+
+    def _index_keys(self, value: bytes) -> set[IndexKey]:
+        return self._answers.index_keys(value)
 
     def start(self) -> None:
         """Subscribes to the catalog."""

@@ -1,8 +1,8 @@
-"""Index of instances by address and by Consul node, kept in sync with the catalog.
+"""Index of instances by address and by an extension's keys, kept in sync with the catalog.
 
-It is built by searching the stored JSON for `"address":"…"` and `"node":"…"`, which is 40 times
-faster than parsing. It can therefore contain false positives, which callers must check against the
-catalog. After startup it is briefly incomplete.
+It is built by searching the stored JSON, which is 40 times faster than parsing. It can therefore
+contain false positives, which callers must check against the catalog. After startup it is briefly
+incomplete.
 """
 
 from __future__ import annotations
@@ -13,25 +13,26 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from kvstore.frontends.dns.limits import INDEX_SLICE
 from kvstore.frontends.dns.names import packed_address
 from kvstore.model.names import InstanceName
-from kvstore.registry.catalog import Catalog, CatalogEntry, Delta, Subscription
+from kvstore.registry.catalog import Catalog, Delta, Subscription
 
 _ADDRESS = re.compile(rb'"address"\s*:\s*"([^"\\]{2,45})"')
-_NODE = re.compile(rb'"node"\s*:\s*"([^"\\]{1,255})"')
-_OF_CONSUL = b'"consul"'
 
 IndexKey = bytes | str
-"""A binary address or a lowercase node name."""
+"""A binary address, or a name that an extension looks up."""
 
 Run = Callable[[Iterator[None]], None]
 """Runs a job in the background, a few steps per event loop iteration."""
 
 
 class ReverseIndex:
-    """Maps addresses and node names to instances."""
+    """Finds instances by the keys that `keys_of` returns for their stored values."""
 
-    def __init__(self, catalog: Catalog, run: Run) -> None:
+    def __init__(
+        self, catalog: Catalog, run: Run, keys_of: Callable[[bytes], set[IndexKey]]
+    ) -> None:
         self._catalog = catalog
         self._run = run
+        self._keys_of = keys_of
         self._names: dict[IndexKey, set[InstanceName]] = {}
         self._subscription: Subscription | None = None
         self._generation = 0
@@ -58,8 +59,8 @@ class ReverseIndex:
             self._rebuild()
             return
         for delta in deltas:
-            before = _index_keys(delta.before)
-            after = _index_keys(delta.after)
+            before = set() if delta.before is None else self._keys_of(delta.before.value)
+            after = set() if delta.after is None else self._keys_of(delta.after.value)
             if before != after:
                 self._discard(delta.name, before)
                 self._add(delta.name, after)
@@ -88,19 +89,16 @@ class ReverseIndex:
                 if generation != self._generation:
                     return  # superseded by another rebuild, or stopped
                 for entry in entries[begin : begin + INDEX_SLICE]:
-                    self._add(entry.name, _index_keys(entry))
+                    self._add(entry.name, self._keys_of(entry.value))
                 yield
         self.complete = self.complete or generation == self._generation
 
 
-def _index_keys(entry: CatalogEntry | None) -> set[IndexKey]:
-    if entry is None:
-        return set()
-    value = entry.value
-    found = (packed_address(each.decode("latin-1")) for each in _ADDRESS.findall(value))
-    keys: set[IndexKey] = {packed for packed in found if packed is not None}
-    if _OF_CONSUL in value:
-        for each in _NODE.findall(value):
-            node = each.decode("utf-8", "replace").lower()
-            keys.add(packed_address(node) or node)
+def address_keys(value: bytes) -> set[IndexKey]:
+    """Returns the binary form of every IP address that a stored instance may have."""
+    keys: set[IndexKey] = set()
+    for address in _ADDRESS.findall(value):
+        packed = packed_address(address.decode("latin-1"))
+        if packed is not None:
+            keys.add(packed)
     return keys

@@ -87,6 +87,18 @@ def test_reverse_index_stays_in_sync() -> None:
     assert not desk.responder._reverse.complete
 
 
+def test_only_consul_services_are_indexed_by_node() -> None:
+    there = FakeCatalog(
+        instance("a", "10.0.0.1")._replace(extra={"consul": {"node": "Host"}}),
+        instance("b", "10.0.0.2")._replace(metadata={"node": "host"}),
+    )
+    responder = ResponderHarness(there).responder
+    assert {each.id for each in responder._reverse.find("host")} == {"a"}
+    there.put(instance("a", "10.0.0.1")._replace(extra={"consul": {"node": "10.0.0.9"}}))
+    assert list(responder._reverse.find("host")) == []
+    assert {each.id for each in responder._reverse.find(b"\x0a\0\0\x09")} == {"a"}
+
+
 def test_servfail_until_catalog_is_loaded() -> None:
     there = FakeCatalog()
     desk = ResponderHarness(there)
