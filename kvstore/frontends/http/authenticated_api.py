@@ -102,7 +102,9 @@ class AuthenticatedApi(HttpApi):
         elif access is Access.OPEN:
             token, permissions = "", None
             if (exchange := exchange_of(request)) is not None:
-                exchange.is_authorized = lambda: True
+                # Even a public response can tell whether authentication is enabled.
+                was_enabled = authenticator.enabled
+                exchange.is_authorized = lambda: authenticator.enabled == was_enabled
         else:
             token = await self._logins.token(request, token)
             permissions = authenticator.permissions()

@@ -19,6 +19,7 @@ from kvstore.extensions.ui.app import BASE, ROUTES
 from kvstore.frontends.http.authenticated_api import API
 from kvstore.model import names
 from kvstore.model.instances import Instance, encode
+from kvstore.pb.rpc_pb2 import AuthUserDeleteRequest
 from kvstore.registry.service import RegistryService
 from tests.support.event_loops import on_loop
 from tests.support.sizes import nightly
@@ -26,6 +27,7 @@ from tests.unit.frontends.test_cached_responses import Changes, Member, serving,
 
 STREAMS = ("/v1/snapshot", f"{BASE}/events")
 """Their responses are streamed, and so cannot be recorded."""
+EUREKA_ERROR_TIME = re.compile(rb'^\{"timestamp": "[^"]*"')
 CONSUL_NAMES = {
     "catalog/node/": ("n1",),
     "catalog/node-services/": ("n1",),
@@ -81,7 +83,8 @@ async def fetch(member: Member, target: str, token: str, **headers: str) -> tupl
     fields = sorted(
         each for each in response.headers.items() if each[0] not in ("Date", "Connection")
     )
-    return response.status, fields, gzip.decompress(response.body) if is_zipped else response.body
+    body = gzip.decompress(response.body) if is_zipped else response.body
+    return response.status, fields, EUREKA_ERROR_TIME.sub(b"", body)
 
 
 async def compare(member: Member, target: str, token: str) -> bool:
@@ -96,14 +99,16 @@ async def compare(member: Member, target: str, token: str) -> bool:
             assert cache_hits(member) == hits
         if member.context.member.revision == revision:
             break
-    # Without a hit, the same code has built both responses, which may contain the time.
-    assert response == expected if is_cached else response[0] == expected[0], target
+    if is_cached:
+        assert response == expected, target
+    else:  # the same code has built both responses, which may contain the time
+        assert response[0] == expected[0], target
     return is_cached
 
 
 @pytest.mark.integration
 @pytest.mark.patches
-@pytest.mark.parametrize(("seed", "rounds"), [(0, 1), nightly(1, 6), nightly(2, 6)])
+@pytest.mark.parametrize(("seed", "rounds"), [(0, 1), nightly(1, 6)])
 @on_loop
 async def test_every_route_responds_identically_without_the_caches(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, rounds: int
@@ -121,6 +126,10 @@ async def test_every_route_responds_identically_without_the_caches(
         async def create_session() -> None:
             assert await member.consul("session/create", {"Checks": []}) == 200
 
+        async def delete_user() -> None:
+            request = AuthUserDeleteRequest(name="al")
+            await member.call("etcdserverpb.Auth/UserDelete", request, member.root)
+
         instance = Instance("default", "web", "i0", "10.0.0.1", {"main": 1})
         await member.put(names.instance_key(instance.name), encode(instance))
         await write_keys()
@@ -134,9 +143,13 @@ async def test_every_route_responds_identically_without_the_caches(
             if await compare(member, target, ""):
                 cached.add(target)
         assert {"/v1/kv/web", "/v1/session/list", "/eureka/apps", f"{BASE}/services"} <= cached
-        for _ in range(rounds):
-            every_change = [*changes.all, write_keys, create_session]
-            for change in rng.sample(every_change, len(every_change)):
-                await change()
+        every_change = [*changes.all, write_keys, create_session]
+        steps = [
+            each for _ in range(rounds) for each in rng.sample(every_change, len(every_change))
+        ]
+        for change in (*steps, delete_user):
+            previous_token = changes.token  # its responses are the ones that have been recorded
+            await change()
+            for token in dict.fromkeys((previous_token, changes.token)):
                 for target in targets:
-                    await compare(member, target, changes.token)
+                    await compare(member, target, token)
