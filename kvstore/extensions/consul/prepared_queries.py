@@ -33,7 +33,7 @@ from kvstore.extensions.consul.http.response import (
     server_error,
 )
 from kvstore.extensions.consul.model import prepared_queries as model
-from kvstore.extensions.consul.model.keys import SESSIONS, lease_of
+from kvstore.extensions.consul.model.keys import lease_of
 from kvstore.extensions.consul.model.prepared_queries import (
     CLIENT_NODE_ALIASES,
     QUERIES,
@@ -55,6 +55,7 @@ from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, ValidationEr
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.registry.interface import ConflictError
 from kvstore.store.statemachine.auth.acl import Access
+from kvstore.store.statemachine.consul.records import SESSIONS
 
 __all__ = ("QueryEndpoints", "Query", "find_query", "render_template", "read_query", "stored_query")
 

@@ -25,7 +25,7 @@ from kvstore.extensions.consul.http.body_fields import ACL_CHECK, ACL_RECORDS, r
 from kvstore.extensions.consul.http.consistency import confirm_read
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, Handler
-from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, SESSIONS, prefix_end
+from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, prefix_end
 from kvstore.extensions.consul.model.services import instance_of
 from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.api_base import ApiError
@@ -41,6 +41,7 @@ from kvstore.model.interface import (
 from kvstore.registry.interface import PRINCIPAL
 from kvstore.store.statemachine import AuthMethod, UserPermissions
 from kvstore.store.statemachine.auth.acl import Access
+from kvstore.store.statemachine.consul.records import SESSIONS
 
 _LISTS: Final = {"token": "tokens", "role": "roles", "policy": "policies"}
 _LEVELS: Final = {"read": Access.READ, "list": Access.LIST, "write": Access.WRITE}

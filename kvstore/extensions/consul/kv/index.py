@@ -21,10 +21,7 @@ from kvstore.errors import EtcdError, detach
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.http.response import json_body
 from kvstore.extensions.consul.model.keys import (
-    DELAYS,
-    LOCKS,
     NOTES,
-    SESSIONS,
     StoredEntry,
     StoredValue,
     assemble_entry,
@@ -35,6 +32,7 @@ from kvstore.extensions.consul.storage import read_pages, read_values
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.member.interface import Member
 from kvstore.store.statemachine import PUT, Change
+from kvstore.store.statemachine.consul.records import DELAYS, LOCKS, SESSIONS
 
 _CHUNK_KEYS: Final = 1024
 _KEY_OVERHEAD_BYTES: Final = 400

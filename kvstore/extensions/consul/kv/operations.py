@@ -11,15 +11,9 @@ from bisect import bisect_left
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.extensions.consul.model.keys import (
-    DELETE,
-    PENDING,
-    ConsulEntry,
-    Session,
-    StoredEntry,
-    key_text,
-)
+from kvstore.extensions.consul.model.keys import PENDING, ConsulEntry, StoredEntry, key_text
 from kvstore.store.statemachine import Job
+from kvstore.store.statemachine.consul.records import DELETE, Session
 
 
 class PreconditionError(Exception):

@@ -49,13 +49,9 @@ from kvstore.extensions.consul.kv.operations import (
 )
 from kvstore.extensions.consul.kv.watches import RevisionedResult
 from kvstore.extensions.consul.model.keys import (
-    DELAYS,
-    LOCKS,
     NOTES,
     PENDING,
-    SESSIONS,
     ConsulEntry,
-    Session,
     StoredEntry,
     StoredValue,
     assemble_entry,
@@ -89,6 +85,7 @@ from kvstore.registry.interface import PRINCIPAL, ConflictError, WritePath
 from kvstore.store.member.interface import read_metered
 from kvstore.store.statemachine import Job, StateView, run
 from kvstore.store.statemachine.auth.acl import Access
+from kvstore.store.statemachine.consul.records import DELAYS, LOCKS, SESSIONS, Session
 
 MISSING: Final = ConsulResult(status=404, body=b"", content_type="")
 _ANY_KEY: Final[Callable[[bytes], bool]] = bool  # no key is empty

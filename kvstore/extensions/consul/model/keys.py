@@ -34,12 +34,6 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from kvstore.base.parsing.go_values import json_object
-from kvstore.store.statemachine.consul.records import DELAYS as DELAYS
-from kvstore.store.statemachine.consul.records import DELETE as DELETE
-from kvstore.store.statemachine.consul.records import LOCKS as LOCKS
-from kvstore.store.statemachine.consul.records import RELEASE as RELEASE
-from kvstore.store.statemachine.consul.records import SESSIONS as SESSIONS
-from kvstore.store.statemachine.consul.records import Session as Session
 
 # ---- keys ----------------------------------------------------------------------------------------
 

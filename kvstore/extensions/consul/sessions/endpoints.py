@@ -21,15 +21,7 @@ from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.http.response import ConsulResult, bytes_of, json_body, server_error
 from kvstore.extensions.consul.kv.index import KeyIndex
 from kvstore.extensions.consul.kv.watches import KeyWatches, RevisionedResult
-from kvstore.extensions.consul.model.keys import (
-    DELETE,
-    RELEASE,
-    SESSIONS,
-    Session,
-    lease_of,
-    new_id,
-    prefix_end,
-)
+from kvstore.extensions.consul.model.keys import lease_of, new_id, prefix_end
 from kvstore.extensions.consul.sessions.checks import SessionChecks
 from kvstore.extensions.consul.storage import Leases, Ranges, read_listing, read_values
 from kvstore.frontends.grpc.interface import put_op
@@ -40,6 +32,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.registry.interface import CONTENDED, PRINCIPAL, note_key, permit_key
 from kvstore.store.member.interface import is_denied
 from kvstore.store.statemachine import Principal
+from kvstore.store.statemachine.consul.records import DELETE, RELEASE, SESSIONS, Session
 
 _ALL_SESSIONS: Final = ((SESSIONS, prefix_end(SESSIONS)),)
 _NODES_BYTES_MAX: Final = 4 * 1024 * 1024
