@@ -178,22 +178,12 @@ def expire(pending: PendingState, numbers: list[int]) -> Job[None]:
     for at, number in enumerate(numbers, 1):
         deletes = pending.deletes
         if pending.lease(number) is not None:
-            for slices, _ in enumerate(revoke(pending, number)):
-                if not slices:
-                    # A key has at most one lease, so the number of revisions is known in advance.
-                    pending.revisions_to_come = _count_with_keys(pending, numbers[at:], number)
-                yield
+            yield from revoke(pending, number)
             pending.finish_request()
         left -= 1 + pending.deletes - deletes
         if left <= 0 and at < len(numbers):
             left = SLICE_DELETES
             yield
-
-
-def _count_with_keys(pending: PendingState, numbers: list[int], excluded: int) -> int:
-    """Returns how many of these leases exist and have keys."""
-    others = [each for each in dict.fromkeys(numbers) if each != excluded]
-    return sum([pending.lease(each) is not None and has_keys(pending.txn, each) for each in others])
 
 
 def revocation_work(txn: ReadTxn, number: int, limit: int) -> int:

@@ -127,7 +127,6 @@ class PendingState:
         "permissions",
         "puts",
         "revision",
-        "revisions_to_come",
         "revoked",
         "state",
         "sub",
@@ -174,9 +173,6 @@ class PendingState:
         self.compact_revision = state.compact_revision
         self.sub = 0
         """The number of changes that the current request has made so far."""
-        self.revisions_to_come = 0
-        """The number of further revisions that the current entry is certain to use after this
-        one."""
 
         # Outputs that are read after the commit.
         self.changes: list[Change] = []
@@ -231,7 +227,6 @@ class PendingState:
     def finish_entry(self, index: int, term: int) -> None:
         """Marks an entry as applied."""
         self.finish_request()
-        self.revisions_to_come = 0
         self.journal.cause = ChangeCause.CLIENT
         self.applied = (index, term)
 
