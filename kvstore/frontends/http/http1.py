@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
-import time
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, Final
@@ -25,6 +24,7 @@ from kvstore.frontends.http.messages import (
     WITHOUT_BODY,
     BadRequestError,
     Channel,
+    current_second,
     head_of,
     header_line,
     http_date,
@@ -319,7 +319,7 @@ def send(transport: asyncio.WriteTransport, head: bytes, body: bytes | bytearray
     """Writes a response with the current date. A large body is not copied."""
     if transport.is_closing():
         return
-    date = _date_line(int(time.time()))
+    date = _date_line(current_second())
     if len(body) <= SMALL_BYTES:
         transport.write(b"".join((head, date, body)))
     else:

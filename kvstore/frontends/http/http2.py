@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import time
 from contextvars import Context
 from typing import Any, Final, cast
 
@@ -29,6 +28,7 @@ from kvstore.frontends.http.messages import (
     Channel,
     Request,
     check_header,
+    current_second,
     head_of,
     header_pairs,
     http_date,
@@ -142,7 +142,7 @@ class Http2Writer:
 
     def _send_head(self, response: Any, length: int | None) -> None:
         status, headers, fixed = head_of(response, length, self._method)
-        headers["Date"] = http_date(int(time.time()))
+        headers["Date"] = http_date(current_second())
         fields: list[Field] = []
         for name, value in [*header_pairs(fixed), *headers.items()]:
             check_header(name, value)

@@ -9,6 +9,7 @@ each implement `Body` and `ResponseWriter`.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from email.utils import formatdate
 from functools import lru_cache
@@ -243,6 +244,11 @@ def header_line(name: str, value: str) -> str:
     """Returns a header after a line break, as in `Response.fixed`."""
     check_header(name, value)
     return f"\r\n{name}: {value}"
+
+
+def current_second() -> int:
+    """Returns the Unix time, which only the Date header may use."""
+    return int(time.time())
 
 
 @lru_cache(maxsize=1)
