@@ -14,7 +14,7 @@ from kvstore.pb import rpc_pb2
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.storage.layout import Layout
-from tests.unit.server.single_member import lonely_node
+from tests.unit.server.single_member import lonely_member
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +33,7 @@ def pristine(tmp_path_factory: pytest.TempPathFactory) -> Path:
     )
 
     async def write() -> None:
-        node = lonely_node(config, Metrics())
+        node = lonely_member(config, Metrics())
         await node.start()
         await node.linearize()
         for number in range(20):

@@ -1,5 +1,5 @@
 """An alias of `tests/unit/store/member`, for external scripts that import its helpers."""
 
-from tests.unit.store import node
+from tests.unit.store import member
 
-__path__ = node.__path__
+__path__ = member.__path__
