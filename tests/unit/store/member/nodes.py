@@ -168,7 +168,7 @@ async def put(node: Member, key: bytes, value: bytes = b"v", lease: int = 0) -> 
 async def forget_logs(leader: Member, *followers: Member) -> None:
     """Compacts these members' logs, so that a member that lacks a committed entry needs a snapshot.
 
-    A write can return before the leader has applied it.
+    A write can return before the followers have applied it.
     """
     committed = runtime_of(leader).core.raft.commit_index
     for raft in (runtime_of(node).core.raft for node in (leader, *followers)):

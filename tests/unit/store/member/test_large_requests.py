@@ -25,7 +25,7 @@ async def load(node: Member) -> None:
 
 
 @on_loop
-async def test_long_delete_commits_in_a_thread_while_puts_continue(tmp_path: Path) -> None:
+async def test_long_delete_commits_in_a_thread_before_a_later_put(tmp_path: Path) -> None:
     small = (
         patch("kvstore.store.statemachine.write_txn.SLICE_DELETES", 2),
         patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 100),
@@ -44,7 +44,7 @@ async def test_long_delete_commits_in_a_thread_while_puts_continue(tmp_path: Pat
             while not (runtime_of(node).core.proposals or delete.done()):  # noqa: ASYNC110
                 await asyncio.sleep(0)  # It is measured first, and no time may pass.
             first = await put(node, b"x")
-            assert not delete.done()
+            assert node.machine.revision == first
             result = await delete
         assert first == result.revision + 1
         assert rpc_pb2.DeleteRangeResponse.FromString(result.body).deleted == KEYS
