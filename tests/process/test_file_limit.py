@@ -36,8 +36,8 @@ import dataclasses, resource
 from kvstore.cli.main import main
 from kvstore.server import daemon
 resource.setrlimit(resource.RLIMIT_NOFILE, ({files}, {files}))
-node = daemon.Node
-daemon.Node = lambda config, *args, **more: node(
+member = daemon.Member
+daemon.Member = lambda config, *args, **more: member(
     dataclasses.replace(config, wal_segment_bytes={segment_bytes}), *args, **more
 )
 main()

@@ -18,9 +18,9 @@ from kvstore.server import daemon
 
 
 def shrink_files() -> None:
-    node = daemon.Node
+    member = daemon.Member
     sizes = {"wal_segment_bytes": 64 * 1024, "snapshot_min_wal_bytes": 0, "snapshot_count": 50}
-    daemon.Node = lambda config, *args, **more: node(replace(config, **sizes), *args, **more)
+    daemon.Member = lambda config, *args, **more: member(replace(config, **sizes), *args, **more)
 
 
 def fail_reads(path: str, bad_offset: int) -> None:
