@@ -53,16 +53,16 @@ COMPILED = {
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
-    "kvstore/extensions/consul": "agent app txn",
+    "kvstore/extensions/consul": "agent txn",
     "kvstore/extensions/consul/catalog": "endpoints change_index health lookups nodes rows "
     "service_rows view",
     "kvstore/extensions/consul/checks": "definitions states",
-    "kvstore/extensions/consul/http": "body_fields filtering request response row_filter",
+    "kvstore/extensions/consul/http": "body_fields filtering request response router row_filter",
     "kvstore/extensions/consul/kv": "index watches endpoints operations store",
     "kvstore/extensions/consul/sessions": "endpoints",
     "kvstore/extensions/consul/acl": "access",
-    "kvstore/frontends/http": "authentication connection fast_path http1 http2 messages replays "
-    "site",
+    "kvstore/frontends/http": "authentication cached_responses channel connection handler_batch "
+    "http1 http2 request request_line response site wait wait_table",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
     "kvstore/extensions/consul/model": "instance_data keys services",
     "kvstore/model": "foreign_names instances names registration times",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-CACHE_BYTES_MAX: Final = 128 * 1024 * 1024
+CACHE_BYTES_MAX: Final = 192 * 1024 * 1024
 """Maximum size of a member's response cache, for all APIs together."""
 CACHE_VALUE_SHARE: Final = 0.5
 """A value that would occupy more than this share of the cache is not cached."""

@@ -15,10 +15,8 @@ Invalidation takes constant time. Many values are freed over several event loop 
 which each lookup checks that its value is still listed under all of its dependencies.
 
 The cache knows nothing about users or time. Callers authorize every request, and put permissions
-in the key if the content depends on them.
-
-Without it, `registry-lookup` takes 2.1 times the CPU time, `eureka-app` 12 times, and Consul's
-`state-any` 5 times on a two-core host.
+in the key if the content depends on them. The HTTP servers keep whole encoded responses here too
+(`kvstore.frontends.http.cached_responses`).
 """
 
 from __future__ import annotations
@@ -127,10 +125,11 @@ class ResponseCache:
         """The former dependents of invalidated dependencies, until they have been removed."""
         self._freeing: asyncio.Handle | None = None
 
-    def section(self, name: str) -> CacheSection[Any]:
-        """Returns the section with this name, which also labels its metrics."""
+    def section(self, name: str, max_bytes: int = 0) -> CacheSection[Any]:
+        """Returns the section with this name, which also labels its metrics. With `max_bytes`, it
+        evicts its oldest values to stay within that size."""
         if name not in self.sections:
-            self.sections[name] = CacheSection(self)
+            self.sections[name] = CacheSection(self, max_bytes)
         return self.sections[name]
 
     def invalidate(self, dependency: Hashable) -> None:
@@ -176,7 +175,11 @@ class ResponseCache:
             self._remove(replaced)
         if entry.size > self.max_bytes * CACHE_VALUE_SHARE:
             return
-        entry.section._entries[entry.key] = entry
+        section = entry.section
+        while section._entries and 0 < section.max_bytes < section.size + entry.size:
+            self._remove(next(iter(section._entries.values())))
+        section._entries[entry.key] = entry
+        section.size += entry.size
         self._by_use[entry] = None
         for dependency in entry.dependencies:
             self._dependents.setdefault(dependency, set()).add(entry)
@@ -188,6 +191,7 @@ class ResponseCache:
         del self._by_use[entry]
         entry.value = None
         self.size -= entry.size
+        entry.section.size -= entry.size
         for dependency in entry.dependencies:
             dependents = self._dependents.get(dependency)
             if dependents is not None:  # a dependency may be listed twice
@@ -200,8 +204,10 @@ class CacheSection[V]:
     """The cached values of one API. A value is never None. A key's size is measured through tuples
     and frozensets only."""
 
-    def __init__(self, cache: ResponseCache) -> None:
+    def __init__(self, cache: ResponseCache, max_bytes: int) -> None:
         self._cache = cache
+        self.max_bytes = max_bytes
+        self.size = 0
         self._entries: dict[Any, _Entry] = {}
         self.hits = 0
         self.misses = 0
@@ -224,6 +230,12 @@ class CacheSection[V]:
         self.misses += 1
         self._store(_Entry(self, key, depends_on), value, size)
         return key in self._entries
+
+    def drop(self, key: Hashable) -> None:
+        """Removes a value that the caller has found to be outdated."""
+        entry = self._entries.get(key)
+        if entry is not None:
+            self._cache._remove(entry)
 
     async def load(
         self,

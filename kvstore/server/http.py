@@ -1,6 +1,6 @@
 """The HTTP servers of a member: startup probes, its own endpoints, and the extensions' APIs.
 
-HTTP becomes available shortly after gRPC, because aiohttp is slow to import. The ports are already
+HTTP becomes available shortly after gRPC, because its modules load slowly. The ports are already
 listening in the meantime, so early connections wait instead of being refused. The server reports
 readiness once HTTP responds.
 """
@@ -31,9 +31,8 @@ from kvstore.server.config import ServerConfig
 from kvstore.store.member.member import Member
 
 if TYPE_CHECKING:
-    from aiohttp.typedefs import Handler
-
     from kvstore.frontends.etcd_json.api import EtcdJsonApi
+    from kvstore.frontends.http.application import Handler
     from kvstore.frontends.http.context import ServerContext
     from kvstore.frontends.http.server import HttpServer
 
@@ -51,7 +50,7 @@ class Routes(Protocol):
 
     @property
     def handlers(self) -> Sequence[tuple[str, Handler]]:
-        """(path, handler) pairs, for all HTTP methods."""
+        """(path, handler) pairs for the `Router`."""
 
     def stop(self) -> None:
         """Ends the requests in flight, and rejects new ones that need the member."""
@@ -152,6 +151,7 @@ class HttpServers:
                     requires_login=self._auth_enabled,
                     with_version=is_main,
                     extra_routes=extra_handlers if is_main else (),
+                    cache=self._context.registry.service.catalog.responses if is_main else None,
                 ),
                 port,
                 self._context.middlewares if is_main else (),
@@ -176,7 +176,7 @@ class HttpServers:
 
 
 def http_context(config: ServerConfig, registry: Registry, api: GrpcApi) -> ServerContext:
-    """Returns the dependencies of the HTTP handlers. aiohttp must already be loaded."""
+    """Returns the dependencies of the HTTP handlers. Their modules must already be loaded."""
     from kvstore.frontends.http.authentication import HttpAuthenticator
     from kvstore.frontends.http.context import ServerContext
 
@@ -255,11 +255,11 @@ async def serving_api(context: ComponentContext, name: str, module: str) -> Asyn
     pending blocking queries.
     """
     await load("kvstore.frontends.http.server", "kvstore.frontends.http.authenticated_api", module)
-    from kvstore.frontends.http.authenticated_api import API, AuthenticatedApi
+    from kvstore.frontends.http.authenticated_api import AuthenticatedApplication
     from kvstore.frontends.http.server import HttpServer
 
     app = importlib.import_module(module).make_app(context.http_context())
-    if not isinstance(app.get(API), AuthenticatedApi):
+    if not isinstance(app, AuthenticatedApplication):
         raise TypeError(
             f"cannot serve --listen-{name}: the application of {module} does not authenticate "
             "requests; create it with AuthenticatedApi.application"

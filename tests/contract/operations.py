@@ -52,4 +52,4 @@ async def _router(directory: Path, make_app: Any) -> Any:
         return apps[-1]
 
     async with http_frontends(directory, record):
-        return next(iter(apps[0].router.routes())).handler.__self__
+        return apps[0].handler.__self__

@@ -41,7 +41,7 @@ LIMITS = {
     "frontends.dns.limits": {"CACHE_NAMES_MAX": 100},
     "frontends.grpc.authentication": {"_CACHE_SIZE": 32},
     "frontends.grpc.http2.limits": {"REQUEST_CACHE_ENTRIES": 32},
-    "frontends.http.replays": {"ADMITTED_UNSEEN": 16, "SEEN_MAX": 64},
+    "frontends.http.cached_responses": {"ADMITTED_UNSEEN": 16, "SEEN_MAX": 64},
     "registry.limits": {
         "CACHE_BYTES_MAX": 256 * 1024,
         "LOST_SERVICES_MAX": 10,

@@ -46,7 +46,7 @@ ALLOWED = {
     "kvstore/client/transport/forks.py": 1,
     "kvstore/client/registry/stubs.py": 1,
     # HTTP responses have a Date header.
-    "kvstore/frontends/http/messages.py": 1,
+    "kvstore/frontends/http/response.py": 1,
     # A TTL result outlasts a restart of the agent or its host, by at most its TTL.
     "kvstore/extensions/consul/local_agent/state.py": 2,
     # Envoy reports the time of day at which a connection or stream began.

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
-
-from aiohttp import web
-from aiohttp.typedefs import Handler, Middleware
 
 from kvstore.base.audit_events import (
     CHANGE,
@@ -28,8 +26,15 @@ from kvstore.base.audit_events import (
 from kvstore.base.audit_notes import CURRENT, AuditedRequest
 from kvstore.base.extension import declared, without_secret_path
 from kvstore.extensions.audit.log import AuditLog
-from kvstore.frontends.grpc.interface import Authenticator, actor_of, peer_name
-from kvstore.frontends.http.interface import PORT, READ_METHODS, exchange_of
+from kvstore.frontends.grpc.interface import Authenticator, actor_of
+from kvstore.frontends.http.interface import (
+    READ_METHODS,
+    Handler,
+    Middleware,
+    Request,
+    Response,
+    Wait,
+)
 from kvstore.registry.interface import PRINCIPAL
 from kvstore.store.statemachine import AuthState
 
@@ -45,38 +50,32 @@ _PATTERNS: Final = [
 def audit_middleware(log: AuditLog, authenticator: Authenticator) -> Middleware:
     """Returns the middleware, which must run before any other that can deny a request."""
 
-    @web.middleware
-    async def audit(request: web.Request, handler: Handler) -> web.StreamResponse:
-        api = request.app[PORT]
-        peer = "" if request.transport is None else peer_name(request.transport)
+    async def audit(handler: Handler, request: Request) -> Response | Wait:
+        api, peer = request.channel.port, request.channel.client
         # The query string is omitted, because it can contain tokens and values.
         path = without_secret_path(request.path)
         kind = None if request.method in READ_METHODS else CHANGE
         event = AuditedRequest(api, peer, f"{request.method} {path}", kind)
         CURRENT.set(event)
-        status = 0
+        result: Response | Wait | None = None
         try:
-            response = await handler(request)
-            status = response.status
-        except web.HTTPException as error:
-            status = error.status
-            raise
+            result = await handler(request)
         finally:
             event.finished = True
-            # A callback's next request may be denied, although this one was not.
-            exchange = exchange_of(request)
-            if exchange and (event.kind is not None or event.recorded or exchange.callback):
-                exchange.is_current = None  # the fast path would not record the next one
-            if not event.recorded:
+            if event.kind is not None or event.recorded:
+                request.cache_key = None  # a shared response would not be recorded
+            # After a wait, the request passes through here again.
+            if not (event.recorded or isinstance(result, Wait)):
+                status = 0 if result is None else result.status
                 _record(log, event, request, status, authenticator.auth)
             event.body = None
-        return response
+        return result
 
-    return audit
+    return lambda handler: partial(audit, handler)
 
 
 def _record(
-    log: AuditLog, event: AuditedRequest, request: web.Request, status: int, auth: AuthState
+    log: AuditLog, event: AuditedRequest, request: Request, status: int, auth: AuthState
 ) -> None:
     """`status` is 0 if there was no response."""
     result = _result(event, status)

@@ -1,6 +1,6 @@
 """Consul's HTTP API (--listen-consul), on top of the registry and the store.
 
-Start with the routes in `app`, and with `catalog.view`, which presents the catalog as Consul's
+Start with the endpoints in `app`, and with `catalog.view`, which presents the catalog as Consul's
 nodes, services and checks. `model` defines how Consul's records are stored. `federation` queries
 other datacenters, and `dns` adds Consul's zone to the DNS server. `component`
 validates the flags. `importer` and `config_files` read an existing Consul deployment, and

@@ -6,7 +6,6 @@ address are the client's IP address.
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
 import re
@@ -46,12 +45,20 @@ from kvstore.extensions.consul.http.body_fields import (
     read,
 )
 from kvstore.extensions.consul.http.filtering import AGENT_SERVICES, CHECKS
+from kvstore.extensions.consul.http.long_poll import subscription
 from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
-from kvstore.extensions.consul.http.response import DENIED, EMPTY, ConsulResult, bytes_of, json_body
+from kvstore.extensions.consul.http.response import (
+    DENIED,
+    EMPTY,
+    ConsulResult,
+    Handler,
+    bytes_of,
+    json_body,
+)
 from kvstore.extensions.consul.http.row_filter import filter_of
 from kvstore.extensions.consul.model.services import instance_of, service_name_of
-from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.interface import NO_HEADERS, ServerContext, Wait
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.interface import WEIGHT_MAX, is_wildcard
 from kvstore.registry.interface import CatalogEntry
@@ -105,9 +112,7 @@ class AgentWrites:
     def __init__(self, context: ServerContext, registrar: Registrar) -> None:
         self._context = context
         self._registrar = registrar
-        self.routes: Mapping[
-            tuple[str, str], Callable[[ConsulRequest], Awaitable[ConsulResult]]
-        ] = {
+        self.routes: Mapping[tuple[str, str], Handler] = {
             ("PUT", "agent/service/register"): self._register,
             ("PUT", "agent/service/deregister/"): self._deregister,
             ("PUT", "agent/service/maintenance/"): self._set_maintenance,
@@ -263,9 +268,7 @@ class AgentReads:
         self._view = reader.view
         self._reader = reader
         self._authorizer = Authorizer(context)
-        self.routes: Mapping[
-            tuple[str, str], Callable[[ConsulRequest], Awaitable[ConsulResult]]
-        ] = {
+        self.routes: Mapping[tuple[str, str], Handler] = {
             ("GET", "agent/services"): partial(self._cached, self._services),
             ("GET", "agent/service/"): self._service,
             ("GET", "agent/checks"): partial(self._cached, self._checks),
@@ -312,28 +315,21 @@ class AgentReads:
 
     # ---- single service ------------------------------------------------------------------
 
-    async def _service(self, req: ConsulRequest) -> ConsulResult:
+    async def _service(self, req: ConsulRequest) -> ConsulResult | Wait:
         """Returns a service. With `?hash`, blocks until its definition changes."""
-        client_hash = req.text("hash")
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + req.wait_s
-        change_index = self._view.change_index
-        while True:
-            await self._reader.ready(req)
-            node = self._agent(req)
-            topic = topic_of("node", node.name)
-            index = change_index.index(topic)
-            entry = self._view.find(node.name, req.name)
-            if entry is None:
-                raise ApiError(HTTPStatus.NOT_FOUND, f"unknown service ID: {req.name}")
-            if not is_service_visible(req.permissions, entry.valid_instance):
-                raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
-            row = agent_service(entry.valid_instance, self._context.datacenter)
-            row["ContentHash"] = content_hash(row)
-            if row["ContentHash"] != client_hash or loop.time() >= deadline or change_index.closed:
-                return ConsulResult(row, headers={"X-Consul-Contenthash": row["ContentHash"]})
-            await change_index.wait(topic, index, deadline - loop.time())
-            await req.authenticate(self._context.authenticator)
+        await self._reader.ready(req)
+        node = self._agent(req)
+        entry = self._view.find(node.name, req.name)
+        if entry is None:
+            raise ApiError(HTTPStatus.NOT_FOUND, f"unknown service ID: {req.name}")
+        if not is_service_visible(req.permissions, entry.valid_instance):
+            raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
+        row = agent_service(entry.valid_instance, self._context.datacenter)
+        row["ContentHash"] = content_hash(row)
+        if row["ContentHash"] != req.text("hash") or not req.request.may_wait:
+            return ConsulResult(row, headers={"X-Consul-Contenthash": row["ContentHash"]})
+        change_index, topic = self._view.change_index, topic_of("node", node.name)
+        return req.wait(subscription(partial(change_index.wait, topic, change_index.index(topic))))
 
     async def _health_by_id(self, req: ConsulRequest) -> ConsulResult:
         await self._reader.ready(req)

@@ -7,7 +7,6 @@ event again, so IDs are generated to yield increasing indexes.
 
 from __future__ import annotations
 
-import asyncio
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Mapping, Sequence
@@ -17,7 +16,6 @@ from random import getrandbits
 from typing import Any, Final
 from uuid import UUID
 
-from kvstore.base.result_meter import task_reservation
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer, is_record_visible
 from kvstore.extensions.consul.catalog.lookups import serialize
@@ -29,7 +27,7 @@ from kvstore.extensions.consul.model.keys import EVENTS, prefix_end
 from kvstore.extensions.consul.storage import Leases, read_listing, read_ranges, write
 from kvstore.frontends.grpc.interface import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.interface import ServerContext, Wait
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 
@@ -71,24 +69,20 @@ class EventEndpoints:
             await write(self._member, TxnRequest(success=writes))
         return ConsulResult(event)
 
-    async def list(self, req: ConsulRequest) -> ConsulResult:
+    async def list(self, req: ConsulRequest) -> ConsulResult | Wait:
         """Lists recent events, oldest first. If the client has seen the latest, blocks until a new
         event or the timeout."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + req.wait_s
         min_revision = await self._watches.min_revision(req)
         while True:
             build = partial(self._read, req)
             revision, result = await self._watches.shared_result(
                 req, _ALL_EVENTS, build, min_revision
             )
-            left_s = deadline - loop.time()
-            if result.index != req.index or left_s <= 0:
+            if result.index != req.index or not req.request.may_wait:
                 return result
-            del result  # a blocked query holds no memory, and reads again after its timeout
-            task_reservation().release()
-            if not await self._watches.wait_for_change(revision, _ALL_EVENTS, left_s):
-                deadline, min_revision = 0.0, await self._watches.confirm_timeout(req)
+            if (wait := await self._watches.wait_after(req, revision, _ALL_EVENTS)) is not None:
+                return wait
+            min_revision = self._member.revision
             await req.authenticate(self._authenticator)
 
     async def _read(self, req: ConsulRequest) -> RevisionedResult:

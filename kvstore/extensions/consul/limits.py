@@ -45,7 +45,7 @@ TOPICS_MAX: Final = 100_000
 """Maximum number of topics with their own index. All others share the index of the most recently
 evicted topic."""
 WAKEUPS_PER_ITERATION: Final = 20
-"""Blocking queries completed per event loop iteration. Each takes about 150 µs."""
+"""Waits on the catalog that a change ends per event loop iteration."""
 INDEXED_PER_ITERATION: Final = 100
 """Changed instances indexed per event loop iteration. Each takes about 50 µs."""
 
@@ -90,8 +90,6 @@ LISTED_KEY_BYTES: Final = 64
 """What each key adds to that size, with and without its value."""
 SUMMARY_DIVISOR: Final = 16
 """A list of services, nodes or failing checks is about this many times smaller than the catalog."""
-SHARED_RESPONSE_TTL_S: Final = 1.0
-"""How long the response to a blocking query is cached for identical requests."""
 SCOPE_IDLE_S: Final = 60.0
 """How long keys stay watched after their last blocking query. Clients poll again immediately or
 after 30 seconds."""

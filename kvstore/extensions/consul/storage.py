@@ -276,10 +276,10 @@ class Leases:
         one, the check needs no round trip to other members.
         """
         member = self._member
-        if not key:
-            return await member.renewals.renew(lease, PRINCIPAL.get())
         if member.leases.try_renew(lease):
             return True
+        if not key:
+            return await member.renewals.renew(lease, PRINCIPAL.get())
         permitted = member.users.state.enabled
         permit_key(member, key)
         return bool(

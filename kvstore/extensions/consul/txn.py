@@ -5,10 +5,7 @@ from __future__ import annotations
 import asyncio
 import binascii
 import json
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
-from contextvars import Context
-from functools import partial
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from http import HTTPStatus
 from itertools import starmap
@@ -16,7 +13,8 @@ from operator import itemgetter
 from typing import Any, Final
 
 from kvstore.base.audit_notes import note_change, note_retry
-from kvstore.errors import LEADER_CHANGED, EtcdError
+from kvstore.base.bounded_cache import BoundedCache
+from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog import operations as catalog_operations
@@ -30,7 +28,7 @@ from kvstore.extensions.consul.catalog.registration import Registrar
 from kvstore.extensions.consul.catalog.view import ConsulView
 from kvstore.extensions.consul.http.body_fields import TXN_CHECK, TXN_NODE, TXN_SERVICE, read
 from kvstore.extensions.consul.http.consistency import may_be_stale
-from kvstore.extensions.consul.http.request import ConsulRequest, json_of
+from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import (
     ConsulResult,
     bytes_of,
@@ -49,10 +47,7 @@ from kvstore.extensions.consul.kv.store import KeyStore
 from kvstore.extensions.consul.model.services import instance_of, service_name_of
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import (
-    Render,
     ServerContext,
-    accepts_gzip,
-    offer_callback,
     rule_out_disconnect,
 )
 from kvstore.frontends.http.time_slicing import time_sliced
@@ -62,7 +57,9 @@ from kvstore.registry.interface import PRINCIPAL, CatalogEntry
 from kvstore.store.statemachine.auth.acl import Access
 
 _PART_BYTES: Final = 2048
-_ANY_SIZE: Final = 1 << 40
+_REPEATED_BODY_BYTES_MAX: Final = 1024
+_REPEATED_READS_MAX: Final = 16 * 1024
+"""The size of a read-only transaction that is kept in parsed form, and their total operations."""
 _FAILED: Final = "Failed to parse body"
 _READS_BODY: Final = (
     b'{"Results":[{"KV":%b}],"Errors":null,"Index":%d,"LastContact":0,"KnownLeader":true}'
@@ -83,60 +80,33 @@ class TxnEndpoint:
         self._member = context.member
         self._store = store
         self._view = view
+        self._reads: BoundedCache[bytes, list[KvOperation]] = BoundedCache(
+            size_max=_REPEATED_READS_MAX, size_of=len
+        )
+        """Read-only transactions by their body, because clients poll with the same ones."""
         self.routes = {("PUT", "txn"): self.run}
 
     async def run(self, req: ConsulRequest, *, may_retry: bool = True) -> ConsulResult:
         """Runs the operations. If any fails, responds with 409 and all errors."""
-        body = await req.json(_FAILED)
-        if len(await req.body()) <= limits.TXN_INLINE_BYTES_MAX:
-            operations = read_operations(body)
+        text = await req.body()
+        operations: Sequence[KvOperation | ObjectOperation]
+        if (reads := self._reads.get(text)) is not None:
+            operations = reads
         else:
-            items = time_sliced(_operation_list(body))
-            operations = [each async for item in items for each in read_operations([item])]
+            operations = await _parse(req, text)
+            reads = _only_reads(operations)
+            if reads and len(text) <= _REPEATED_BODY_BYTES_MAX:
+                self._reads.put(text, reads)
         if not operations:
             return ConsulResult({"Results": [], "Errors": None})
-        reads = _only_reads(operations)
         stale = may_be_stale(self._member, req.max_stale_s)
         caught_up = bool(reads) and await self._store.prepare_reads(reads, stale=stale)
+        if caught_up:
+            await req.authenticate(self._context.authenticator)
         is_compact = caught_up and not req.has("pretty") and self._context.registry.has_leader
-        if is_compact and (text := self._render(reads, _ANY_SIZE)):
-            size_max = limits.GZIP_BYTES_MIN if accepts_gzip(req.request) else _ANY_SIZE
-            if len(text) < size_max and not (req.index or req.max_stale_s):
-                context = Context()
-                context.run(PRINCIPAL.set, PRINCIPAL.get())
-                offer_callback(req.request, partial(self._read, context, size_max), lambda: True)
-            return ConsulResult(body=text)
+        if is_compact and (rows := self._store.indexed_reads(reads)):
+            return ConsulResult(body=_READS_BODY % (b'},{"KV":'.join(rows), self._member.revision))
         return await self._evaluate(req, operations, caught_up, may_retry)
-
-    def _read(
-        self,
-        context: Context,
-        size_max: int,
-        body: bytes,
-        _peer: str,
-        done: Callable[[Render | None, EtcdError | None], None],
-    ) -> None:
-        """Serves a read-only transaction for the HTTP fast path. `context` has the principal."""
-
-        def confirmed(error: EtcdError | None) -> None:
-            if error is None:
-                done(partial(context.run, self._render, reads, size_max), None)
-            else:
-                done(None, None if error == LEADER_CHANGED else error)  # the handler retries that
-
-        reads: list[KvOperation] = []
-        with suppress(ApiError):
-            reads = _only_reads(read_operations(json_of(body)))
-        if reads:
-            self._member.kv.confirm(confirmed)
-        else:
-            done(None, None)
-
-    def _render(self, reads: list[KvOperation], size_max: int) -> bytes | None:
-        """Returns the response to reads if the index has it, and it is below `size_max` bytes."""
-        rows = self._store.indexed_reads(reads)
-        text = _READS_BODY % (b'},{"KV":'.join(rows), self._member.revision) if rows else b""
-        return text if 0 < len(text) < size_max else None
 
     async def _evaluate(
         self,
@@ -206,7 +176,16 @@ class TxnEndpoint:
         return ConsulResult(body=await _body(fields, results, pretty=req.has("pretty")))
 
 
-def _only_reads(operations: list[KvOperation | ObjectOperation]) -> list[KvOperation]:
+async def _parse(req: ConsulRequest, text: bytes) -> list[KvOperation | ObjectOperation]:
+    """Returns the operations of a request whose body is `text`."""
+    body = await req.json(_FAILED)
+    if len(text) <= limits.TXN_INLINE_BYTES_MAX:
+        return read_operations(body)
+    items = time_sliced(_operation_list(body))
+    return [each async for item in items for each in read_operations([item])]
+
+
+def _only_reads(operations: Sequence[KvOperation | ObjectOperation]) -> list[KvOperation]:
     """Returns the operations if all of them read keys, and otherwise an empty list."""
     reads = [op for op in operations if isinstance(op, KvOperation) and op.verb in READING]
     return reads if len(reads) == len(operations) else []

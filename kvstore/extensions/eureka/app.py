@@ -7,12 +7,11 @@ a trailing slash. Names in paths may be percent-encoded and may contain encoded 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from http import HTTPStatus
 from typing import Final
 from urllib.parse import unquote
-
-from aiohttp import web
 
 from kvstore.base.async_interface import in_background
 from kvstore.errors import EtcdError
@@ -25,34 +24,36 @@ from kvstore.extensions.eureka.response import RawBodyError, error_response, to_
 from kvstore.extensions.eureka.status_page import StatusPage
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import (
+    Application,
     AuthenticatedApi,
     BodyTooLargeError,
+    Request,
+    Response,
     Route,
     ServerContext,
 )
 from kvstore.model.interface import ValidationError, rfc3339
 
-Handler = Callable[..., Awaitable[web.StreamResponse]]
+Handler = Callable[..., Awaitable[Response]]
 """Takes the request and the path segments that match `*` in the route."""
 Routes = Mapping[tuple[str, ...], Mapping[str, Handler]]
 
 _ANY: Final = "*"
 
 
-def make_app(context: ServerContext) -> web.Application:
-    """Creates the aiohttp application for the Eureka listeners."""
+def make_app(context: ServerContext) -> Application:
+    """Creates the application for the Eureka listeners."""
     catalog, clock = context.registry.catalog, context.member.clock
     tracker = ChangeTracker(catalog, clock)
     lists = ListCache(catalog, tracker, clock)
 
-    async def lifespan(_app: web.Application) -> AsyncIterator[None]:
+    @asynccontextmanager
+    async def lifespan() -> AsyncIterator[None]:
         async with in_background(lists.begin, "eureka lists"):
             yield
         tracker.close()
 
-    app = _Router(context, lists).application()
-    app.cleanup_ctx.append(lifespan)
-    return app
+    return _Router(context, lists).application(lifespan)
 
 
 class _Router(AuthenticatedApi):
@@ -80,7 +81,7 @@ class _Router(AuthenticatedApi):
             ("svips", _ANY): {"GET": partial(read.at_vip, secure=True)},
         }
 
-    def _error_response(self, request: web.Request, error: Exception) -> web.Response | None:
+    def _error_response(self, request: Request, error: Exception) -> Response | None:
         match error:
             case ApiError():
                 api_error = error
@@ -102,13 +103,13 @@ class _Router(AuthenticatedApi):
                 return None
         return error_response(request, api_error, rfc3339(self._clock()))
 
-    def _route(self, request: web.Request) -> Route | web.Response:
-        methods, names = self._find(request.raw_path.partition("?")[0])
+    def _route(self, request: Request) -> Route | Response:
+        methods, names = self._find(request.line.target.partition("?")[0])
         if not methods:
             raise ApiError(HTTPStatus.NOT_FOUND)
         allowed = {"Allow": ",".join([*methods, "OPTIONS"])}
         if request.method == "OPTIONS":
-            return web.Response(headers=allowed)
+            return Response(headers=allowed)
         handler = methods.get("GET" if request.method == "HEAD" else request.method)
         if handler is None:
             raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, headers=allowed)

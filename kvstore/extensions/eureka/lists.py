@@ -41,7 +41,7 @@ COUNT_UPDATES_MAX: Final = 1_000
 INLINE_BYTES_MAX: Final = 32 * 1024
 """Larger responses are compressed in a thread."""
 CHUNK_BYTES: Final = 256 * 1024
-"""Larger lists are not copied for the HTTP fast path."""
+"""Larger lists are not copied for the HTTP server's cache."""
 READY_WAIT_S: Final = 3.0
 """How long a request waits for a starting member to load the registry."""
 
@@ -270,7 +270,7 @@ class ListCache:
             body += end
             separator = output_format.separator
         body += envelope[1]
-        # The fast path repeats only `bytes`, but copying a large list would block the event loop.
+        # The server caches only `bytes`, but copying a large list would block the event loop.
         return bytes(body) if len(body) <= CHUNK_BYTES else body
 
     async def _encode(self, body: Body, variant: ListVariant) -> Body:

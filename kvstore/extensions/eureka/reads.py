@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Hashable
 from http import HTTPStatus
 
-from aiohttp import web
-
 from kvstore.extensions.eureka.lists import ListBody, ListCache
 from kvstore.extensions.eureka.registry_view import ListedInstance
 from kvstore.extensions.eureka.request import EurekaRequest, instance_name
 from kvstore.extensions.eureka.response import respond
 from kvstore.frontends.http.api_base import ApiError, gzip_body
-from kvstore.frontends.http.interface import offer
+from kvstore.frontends.http.interface import (
+    Dependencies,
+    Response,
+)
 from kvstore.model.interface import DEFAULT_NAMESPACE, id_of
 from kvstore.registry.interface import (
     ANY_SERVICE,
@@ -32,25 +33,23 @@ class ReadEndpoints:
         self._lists = lists
         self._cache: CacheSection[bytes] = catalog.responses.section("eureka")
 
-    async def applications(
-        self, req: EurekaRequest, *, is_delta: bool = False
-    ) -> web.StreamResponse:
+    async def applications(self, req: EurekaRequest, *, is_delta: bool = False) -> Response:
         """GET apps and apps/delta"""
         return _respond(req, await self._lists.applications(req.variant, is_delta=is_delta))
 
-    async def application(self, req: EurekaRequest, app: str) -> web.StreamResponse:
+    async def application(self, req: EurekaRequest, app: str) -> Response:
         """GET apps/APP"""
         body = await self._lists.application(app, req.variant)
         if body is None:
             raise ApiError(HTTPStatus.NOT_FOUND, f"application {app.upper()} not found")
         return _respond(req, body)
 
-    async def instance(self, req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
+    async def instance(self, req: EurekaRequest, app: str, id_: str) -> Response:
         """GET apps/APP/ID"""
         name = instance_name(app, id_)
         return await self._one(req, self._catalog.entry(name), id_, name.of)
 
-    async def instance_by_id(self, req: EurekaRequest, id_: str) -> web.StreamResponse:
+    async def instance_by_id(self, req: EurekaRequest, id_: str) -> Response:
         """GET instances/ID"""
         instance_id = id_of(id_)
         for of, service in self._catalog.services.items():
@@ -61,7 +60,7 @@ class ReadEndpoints:
 
     async def _one(
         self, req: EurekaRequest, entry: CatalogEntry | None, id_: str, dependency: Hashable
-    ) -> web.StreamResponse:
+    ) -> Response:
         """`dependency` is the data that was searched for `entry`."""
         if entry is None or entry.instance is None or not may_read(req.permissions, entry.name.of):
             raise ApiError(HTTPStatus.NOT_FOUND, f"instance {id_} not found")
@@ -81,15 +80,14 @@ class ReadEndpoints:
         others = service.instances() if instance.stale or not instance.weight else ()
         return ListedInstance(entry, HEALTHY.standby_rule(others))
 
-    async def at_vip(
-        self, req: EurekaRequest, vip: str, *, secure: bool = False
-    ) -> web.StreamResponse:
+    async def at_vip(self, req: EurekaRequest, vip: str, *, secure: bool = False) -> Response:
         """GET vips/VIP, or GET svips/VIP if `secure` is set"""
         return _respond(req, await self._lists.at_address(vip, req.variant, secure=secure))
 
 
-def _respond(req: EurekaRequest, body: ListBody) -> web.StreamResponse:
+def _respond(req: EurekaRequest, body: ListBody) -> Response:
     """Builds the response for a body that is already in the client's format and encoding."""
     output_format, gzip, _ = req.variant
-    offer(req.request, body.is_current)
-    return respond(output_format, body.data, gzip=gzip)
+    response = respond(output_format, body.data, gzip=gzip)
+    response.dependencies = Dependencies(body.is_current)
+    return response

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from http import HTTPStatus
 
-from aiohttp import web
-
 from kvstore.base.audit_notes import note_kind
 from kvstore.extensions.eureka.model import (
     app_of,
@@ -17,7 +15,10 @@ from kvstore.extensions.eureka.model import (
 from kvstore.extensions.eureka.request import EurekaRequest, instance_name
 from kvstore.extensions.eureka.response import NO_CONTENT, RawBodyError, empty, respond
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.interface import (
+    Response,
+    ServerContext,
+)
 from kvstore.model.instances import Instance, Reason, Status, check
 from kvstore.model.interface import InstanceName, instance_key, is_wildcard, wildcard_message
 from kvstore.registry.interface import (
@@ -37,7 +38,7 @@ class WriteEndpoints:
         self._registry = context.registry
         self._authenticator = context.authenticator
 
-    async def register(self, req: EurekaRequest, app: str) -> web.StreamResponse:
+    async def register(self, req: EurekaRequest, app: str) -> Response:
         """POST apps/APP"""
         requested = await req.instance()
         if app.upper() != app_of(requested):
@@ -64,7 +65,7 @@ class WriteEndpoints:
             await self._registry.writes.run((instance_key(name),), attempt)
         return empty(NO_CONTENT)
 
-    async def renew(self, req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
+    async def renew(self, req: EurekaRequest, app: str, id_: str) -> Response:
         """PUT apps/APP/ID: a heartbeat, which writes nothing to the store.
 
         A 404 makes the client register again. It is returned if the instance is unknown or the
@@ -124,14 +125,14 @@ class WriteEndpoints:
         (ttl_s,) = await self._registry.heartbeat_async((), (name,), permitted)
         return ttl_s > 0
 
-    async def cancel(self, _req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
+    async def cancel(self, _req: EurekaRequest, app: str, id_: str) -> Response:
         """DELETE apps/APP/ID"""
         done = await self._registry.deregister(instance_name(app, id_))
         if done.last is None:
             raise ApiError(HTTPStatus.NOT_FOUND, f"{app.upper()}/{id_} is not registered")
         return empty()
 
-    async def override(self, req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
+    async def override(self, req: EurekaRequest, app: str, id_: str) -> Response:
         """PUT apps/APP/ID/status?value=OUT_OF_SERVICE"""
         status = req.status()
         if status is None:
@@ -143,7 +144,7 @@ class WriteEndpoints:
             await self._registry.override(name, status)
         return empty()
 
-    async def release(self, req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
+    async def release(self, req: EurekaRequest, app: str, id_: str) -> Response:
         """DELETE apps/APP/ID/status
 
         Without a `value`, the status becomes UNKNOWN until the client registers again, which it
@@ -163,7 +164,7 @@ class WriteEndpoints:
             await self._registry.override(name, None)
         return empty()
 
-    async def annotate(self, req: EurekaRequest, app: str, id_: str) -> web.StreamResponse:
+    async def annotate(self, req: EurekaRequest, app: str, id_: str) -> Response:
         """PUT apps/APP/ID/metadata?rack=r2"""
         more = dict(req.request.query)
         await self._registry.update(
@@ -194,7 +195,7 @@ def _must_register(instance: Instance, client_dirty_ms: int | None) -> bool:
     return instance.reported is Status.UNKNOWN and instance.override is None
 
 
-def _conflict(req: EurekaRequest, instance: Instance) -> web.StreamResponse:
+def _conflict(req: EurekaRequest, instance: Instance) -> Response:
     """Builds the 409 response that gives a replicating server the newer state."""
     output_format = req.variant.output_format
     start, end = output_format.instance_envelope

@@ -8,13 +8,15 @@ from http import HTTPStatus
 from types import MappingProxyType
 from typing import Final
 
-from aiohttp import web
-
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.eureka.formats import JSON, OutputFormat
 from kvstore.extensions.eureka.xmltext import text_xml
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import needs_login
+from kvstore.frontends.http.interface import (
+    Request,
+    Response,
+    needs_login,
+)
 
 _AUTH_CHALLENGE: Final = MappingProxyType(
     {"WWW-Authenticate": 'Basic realm="kvstore", charset="UTF-8"'}
@@ -58,7 +60,7 @@ def to_api_error(error: EtcdError) -> ApiError:
     return ApiError(_STATUSES.get(error.code, HTTPStatus.SERVICE_UNAVAILABLE), error.message)
 
 
-def error_response(request: web.Request, api_error: ApiError, time: str) -> web.Response:
+def error_response(request: Request, api_error: ApiError, time: str) -> Response:
     """Builds an error response."""
     if isinstance(api_error, RawBodyError):
         text, content_type = api_error.text, api_error.content_type
@@ -69,19 +71,19 @@ def error_response(request: web.Request, api_error: ApiError, time: str) -> web.
             "status": int(api_error.status),
             "error": HTTPStatus(api_error.status).phrase,
             "message": api_error.text,
-            "path": request.raw_path.partition("?")[0],
+            "path": request.line.target.partition("?")[0],
         }
         text = json.dumps({name: value for name, value in fields.items() if value != ""})
-    return web.Response(
+    return Response(
         status=api_error.status,
         body=text.encode("utf-8", "replace"),
         headers={**api_error.headers, "Content-Type": content_type},
     )
 
 
-def empty(status: HTTPStatus = HTTPStatus.OK) -> web.Response:
+def empty(status: HTTPStatus = HTTPStatus.OK) -> Response:
     """Builds the empty response to a write."""
-    return web.Response(status=status)
+    return Response(status=status)
 
 
 def respond(
@@ -90,9 +92,9 @@ def respond(
     *,
     gzip: bool = False,
     status: int = HTTPStatus.OK,
-) -> web.Response:
+) -> Response:
     """Builds a response with a body in the given format."""
     headers = {"Content-Type": output_format.content_type, "Vary": "Accept, Accept-Encoding"}
     if gzip:
         headers["Content-Encoding"] = "gzip"
-    return web.Response(status=status, body=body, headers=headers)
+    return Response(status=status, body=body, headers=headers)

@@ -6,13 +6,14 @@ from collections.abc import Iterator, Mapping
 from html import escape
 from typing import Final
 
-from aiohttp import web
-
 from kvstore.extensions.eureka.lists import ListCache
 from kvstore.extensions.eureka.model import to_eureka
 from kvstore.extensions.eureka.registry_view import Application, ListedInstance
 from kvstore.extensions.eureka.request import EurekaRequest
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.interface import (
+    Response,
+    ServerContext,
+)
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.interface import DEFAULT_NAMESPACE
 from kvstore.registry.interface import may_read
@@ -41,7 +42,7 @@ class StatusPage:
         self._registry = context.registry
         self._lists = lists
 
-    async def show(self, req: EurekaRequest) -> web.StreamResponse:
+    async def show(self, req: EurekaRequest) -> Response:
         """GET /"""
         state = await self._lists.newest()
         readable = [
@@ -53,7 +54,7 @@ class StatusPage:
         async for application in time_sliced(sorted(readable, key=lambda each: each.name)):
             parts += _row(application)
         parts.append("</table>" if readable else "</table><p>No applications are registered.")
-        return web.Response(body="\n".join(parts).encode(errors="replace"), headers=_HEADERS)
+        return Response(body="\n".join(parts).encode(errors="replace"), headers=_HEADERS)
 
     def _head(self, req: EurekaRequest) -> Iterator[str]:
         name = escape(self._member.config.name)

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Mapping
-from http import HTTPStatus
+from collections.abc import Awaitable, Mapping
+from functools import partial
+from http import HTTPMethod, HTTPStatus
 from typing import Final
 
-from aiohttp import hdrs, web
-from aiohttp.typedefs import Handler, Middleware
-
 from kvstore.extensions.tracing.requests import RequestTrace, Sampler
-from kvstore.frontends.http.interface import TracingMiddleware, exchange_of
+from kvstore.frontends.http.interface import (
+    Handler,
+    Middleware,
+    Request,
+    Response,
+    TracingMiddleware,
+    Wait,
+)
 from kvstore.store.member.interface import TraceScope
 
 _PROBES: Final = ("/health", "/livez", "/readyz", "/metrics")
@@ -31,35 +36,38 @@ def tracing_middleware(sampler: Sampler) -> Middleware:
             headers, "grpc-metadata-" if "grpc-metadata-traceparent" in headers else ""
         )
 
-    async def trace_request(request: web.Request, handler: Handler) -> web.StreamResponse:
-        is_probe = request.path.startswith(_PROBES)
-        if (exchange := exchange_of(request)) is not None:
-            trace = exchange.trace  # the fast path has made the sampling decision
-        else:
-            trace = None if is_probe else sample(request.headers)
-        if is_probe or not isinstance(trace, RequestTrace):
-            return await handler(request)
-        status: int = HTTPStatus.INTERNAL_SERVER_ERROR
-        try:
-            with TraceScope((trace,)):
-                response = await handler(request)
-        except web.HTTPException as error:
-            status = error.status
-            raise
-        except asyncio.CancelledError:
-            status = 0  # the client disconnected
-            raise
-        else:
-            status = response.status
-            return response
-        finally:
-            name = method = request.method if request.method in hdrs.METH_ALL else "HTTP"
-            attributes: dict[str, int | str] = {"http.request.method": method}
-            if route := _ROUTE.match(request.path):
-                name = f"{method} {route[0]}"
-                attributes["http.route"] = route[0]
-            if status:
-                attributes["http.response.status_code"] = int(status)
-            trace.finish(name, attributes, failed=status >= HTTPStatus.INTERNAL_SERVER_ERROR)
+    return TracingMiddleware(lambda handler: partial(_trace_if_sampled, handler), sample)
 
-    return TracingMiddleware(trace_request, sample)
+
+def _trace_if_sampled(handler: Handler, request: Request) -> Awaitable[Response | Wait]:
+    if isinstance(request.trace, RequestTrace) and not request.path.startswith(_PROBES):
+        return _trace(handler, request, request.trace)
+    return handler(request)
+
+
+async def _trace(handler: Handler, request: Request, trace: RequestTrace) -> Response | Wait:
+    """The span of a blocking query ends when the handler runs again and responds."""
+    try:
+        with TraceScope((trace,)):
+            result = await handler(request)
+    except asyncio.CancelledError:
+        _finish(trace, request, 0)
+        raise
+    except Exception:
+        _finish(trace, request, HTTPStatus.INTERNAL_SERVER_ERROR)
+        raise
+    if isinstance(result, Response):
+        _finish(trace, request, result.status)
+    return result
+
+
+def _finish(trace: RequestTrace, request: Request, status: int) -> None:
+    """`status` is 0 if the client has disconnected."""
+    name = method = request.method if request.method in HTTPMethod else "HTTP"
+    attributes: dict[str, int | str] = {"http.request.method": method}
+    if route := _ROUTE.match(request.path):
+        name = f"{method} {route[0]}"
+        attributes["http.route"] = route[0]
+    if status:
+        attributes["http.response.status_code"] = int(status)
+    trace.finish(name, attributes, failed=status >= HTTPStatus.INTERNAL_SERVER_ERROR)

@@ -11,8 +11,6 @@ from http import HTTPStatus
 from typing import Final, cast
 from urllib.parse import unquote_to_bytes
 
-from aiohttp import web
-
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.cluster import ClusterHandlers, MemberStats
@@ -34,14 +32,17 @@ from kvstore.frontends.http.interface import (
     AuthenticatedApi,
     AuthenticatedRequest,
     BodyTooLargeError,
+    Request,
+    Response,
     Route,
     ServerContext,
     is_cross_origin,
+    status_response,
 )
 from kvstore.model.instances import ValidationError
 
 _LOG = logging.getLogger(__name__)
-Handler = Callable[[ApiRequest], Awaitable[web.StreamResponse]]
+Handler = Callable[[ApiRequest], Awaitable[Response]]
 _SEE_OPENAPI: Final = f"GET {BASE}/openapi.json lists the available operations."
 
 
@@ -79,7 +80,7 @@ class WebUi(AuthenticatedApi):
         self.stats.stop()
         self._calls.stop()
 
-    def _error_response(self, request: web.Request, error: Exception) -> web.Response | None:
+    def _error_response(self, request: Request, error: Exception) -> Response | None:
         match error:
             case UiApiError():
                 problem = error
@@ -96,18 +97,18 @@ class WebUi(AuthenticatedApi):
                 )
             case EtcdError():
                 problem = to_api_error(error)
-            case ConnectionError() | web.HTTPException():
+            case ConnectionError():
                 return None
             case _:
                 _LOG.error("%s %s failed", request.method, request.path, exc_info=error)
                 problem = to_api_error(EtcdError(Code.INTERNAL, "internal server error"))
         return problem.respond()
 
-    def _route(self, request: web.Request) -> Route:
-        path = request.rel_url.raw_path
+    def _route(self, request: Request) -> Route | Response:
+        path = request.line.encoded_path
         if not path.startswith("/api"):
             if request.method not in ("GET", "HEAD"):
-                raise web.HTTPMethodNotAllowed(request.method, ("GET", "HEAD"))
+                return status_response(HTTPStatus.METHOD_NOT_ALLOWED, {"Allow": "GET,HEAD"})
             return Route(lambda _: self._static_files.handle(request), Access.OPEN)
         methods, names = self._find(path)
         if not methods:
@@ -124,7 +125,7 @@ class WebUi(AuthenticatedApi):
         access = Access.OPEN if route.is_open else Access.USER
         return Route(partial(self._serve, route, names), access, self._login.token(request))
 
-    def _check_write(self, request: web.Request, access: Access) -> None:
+    def _check_write(self, request: Request, access: Access) -> None:
         """Denies cross-origin writes regardless of `--cors`, and applies `WriteAccess`."""
         if is_cross_origin(request.headers):
             raise forbidden(
@@ -135,7 +136,7 @@ class WebUi(AuthenticatedApi):
 
     async def _serve(
         self, route: ApiRoute, names: Mapping[str, bytes], client: AuthenticatedRequest
-    ) -> web.StreamResponse:
+    ) -> Response:
         if route.needs_catalog and not self._catalog.ready:
             await self._wait_for_services()
         return await self._handlers[route.name](ApiRequest(client, route, names))

@@ -9,8 +9,6 @@ import asyncio
 from collections import deque
 from typing import Any, Final
 
-from aiohttp import web
-
 from kvstore import __version__
 from kvstore.base.metrics import FastHistogram, exponential
 from kvstore.extensions.backups.schedule import MemberStatus, newest
@@ -20,7 +18,10 @@ from kvstore.extensions.ui.peer_methods import STATS_METHOD
 from kvstore.extensions.ui.request import ApiRequest
 from kvstore.extensions.ui.response import json_bytes, respond_json
 from kvstore.frontends.grpc.interface import MethodTable, UnaryMethod
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.interface import (
+    Response,
+    ServerContext,
+)
 from kvstore.store.member.interface import BACKUP_STATUS, Member
 
 
@@ -34,7 +35,7 @@ class ClusterHandlers:
         self._built_at = float("-inf")
         self._body = b""
 
-    async def cluster(self, req: ApiRequest) -> web.StreamResponse:
+    async def cluster(self, req: ApiRequest) -> Response:
         """Handles GET /cluster. The response is cached for one second.
 
         Without that, a request takes 2.6 times the CPU time of three members on a two-core host.

@@ -19,8 +19,6 @@ from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, cast
 
-from aiohttp import web
-
 from kvstore.base.async_interface import cancel_and_wait, poll_until, wait_event
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.ui import limits
@@ -31,11 +29,10 @@ from kvstore.extensions.ui.response import UiApiError, json_text
 from kvstore.extensions.ui.service_list import RowChanges, ServiceList
 from kvstore.frontends.grpc.interface import BidiMethod, CallerInfo, InProcessCalls
 from kvstore.frontends.http.interface import (
+    Response,
     ServerContext,
     WriteChunk,
-    exempt_from_slow_log,
     parse_unsigned,
-    start_stream,
 )
 from kvstore.model.interface import ServiceName
 from kvstore.pb.kv_pb2 import Event
@@ -191,10 +188,10 @@ class EventHandlers:
         if self._pump is not None:
             self._pump.cancel()
 
-    async def events(self, req: ApiRequest) -> web.StreamResponse:
+    async def events(self, req: ApiRequest) -> Response:
         """Streams events until the client disconnects."""
         if req.request.method == "HEAD":
-            return web.Response(headers=_HEADERS)
+            return Response(headers=_HEADERS)
         if self._stopped or len(self._listeners) >= limits.LISTENERS_MAX:
             reason = "the member is shutting down" if self._stopped else "too many streams are open"
             raise UiApiError(
@@ -232,7 +229,7 @@ class EventHandlers:
                 listener.put(self._cluster)
             return await self._stream(req, listener)
         except ConnectionResetError:  # the client disconnected during a write
-            return web.Response()
+            return Response()
         finally:
             self._listeners.pop(listener, None)
             await cancel_and_wait(key_watch)
@@ -264,10 +261,10 @@ class EventHandlers:
             lambda: catalog.revision >= revision, limits.REVISION_POLL_S, limits.READY_WAIT_S
         )
 
-    async def _stream(self, req: ApiRequest, listener: _Listener) -> web.StreamResponse:
-        exempt_from_slow_log(req.request)
-        response = web.StreamResponse(headers=_HEADERS)
-        write = await start_stream(req.request, response)
+    async def _stream(self, req: ApiRequest, listener: _Listener) -> Response:
+        req.request.is_timed = False
+        response = Response(headers=_HEADERS)
+        write = req.request.start_stream(response)
         await _write(req, write, b"retry: 1000\nid: %d\n\n" % min(listener.sent_revisions.values()))
         authenticator = self._context.authenticator
         while not listener.closed:
@@ -365,8 +362,7 @@ async def _write(req: ApiRequest, write: WriteChunk, data: bytes) -> None:
         async with asyncio.timeout(limits.WRITE_TIMEOUT_S):
             await write(data)
     except TimeoutError:
-        if req.request.transport is not None:
-            req.request.transport.abort()
+        req.request.channel.transport.abort()
         raise ConnectionResetError("write timed out") from None
 
 

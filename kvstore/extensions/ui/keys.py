@@ -7,13 +7,14 @@ from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import quote
 
-from aiohttp import web
-
 from kvstore.base.extension import declared
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, json_text, respond, respond_json
-from kvstore.frontends.http.interface import parse_unsigned
+from kvstore.frontends.http.interface import (
+    Response,
+    parse_unsigned,
+)
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import (
@@ -69,7 +70,7 @@ class KeyHandlers(HandlerGroup):
 
     # ---- reading ---------------------------------------------------------------------------
 
-    async def keys(self, req: ApiRequest) -> web.StreamResponse:
+    async def keys(self, req: ApiRequest) -> Response:
         """GET /keys"""
         prefix, delimiter = req.key("prefix"), req.key("delimiter")
         start, limit = max(_cursor(req.text("after")), prefix), req.number("limit")
@@ -103,7 +104,7 @@ class KeyHandlers(HandlerGroup):
             f'"keys":[{",".join(keys)}],"next":{json_text(next_cursor)}}}'.encode()
         )
 
-    async def key(self, req: ApiRequest) -> web.StreamResponse:
+    async def key(self, req: ApiRequest) -> Response:
         """GET /keys/{key}"""
         if req.flag("history"):
             return await self._history(req)
@@ -127,9 +128,9 @@ class KeyHandlers(HandlerGroup):
         # Browsers display text, and download anything else.
         is_text = _text_of(kv.value) is not None
         kind = "text/plain; charset=utf-8" if is_text else "application/octet-stream"
-        return web.Response(body=kv.value, headers={**_HEADERS, **tag, "Content-Type": kind})
+        return Response(body=kv.value, headers={**_HEADERS, **tag, "Content-Type": kind})
 
-    async def _history(self, req: ApiRequest) -> web.StreamResponse:
+    async def _history(self, req: ApiRequest) -> Response:
         """Returns the versions of a key, newest first."""
         key, before = req.keys["key"], req.number("revision")
         self._member.users.permit_range(PRINCIPAL.get(), key, b"")
@@ -160,7 +161,7 @@ class KeyHandlers(HandlerGroup):
 
     # ---- writing ---------------------------------------------------------------------------
 
-    async def put_key(self, req: ApiRequest) -> web.StreamResponse:
+    async def put_key(self, req: ApiRequest) -> Response:
         """PUT /keys/{key}"""
         if "Content-Range" in req.request.headers:
             reject("Content-Range is not supported", "Send the whole value.")
@@ -174,7 +175,7 @@ class KeyHandlers(HandlerGroup):
         revision, _ = await self._change(req, "Put", RequestOp(request_put=put))
         return respond({"revision": revision})
 
-    async def delete_key(self, req: ApiRequest) -> web.StreamResponse:
+    async def delete_key(self, req: ApiRequest) -> Response:
         """DELETE /keys/{key}"""
         delete = RequestOp(request_delete_range=DeleteRangeRequest(key=req.keys["key"]))
         revision, result = await self._change(req, "DeleteRange", delete)

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from aiohttp import web
+from collections.abc import Mapping
+from http.cookies import SimpleCookie
+from typing import Any
 
 from kvstore.base.audit_notes import note_kind
 from kvstore.extensions.ui.request import ApiRequest, reject
 from kvstore.extensions.ui.response import respond
 from kvstore.frontends.http.interface import (
     LoginCache,
+    Request,
+    Response,
 )
 
 
@@ -20,31 +24,29 @@ class LoginHandlers:
         # Browsers send cookies to every port of a host, so the name includes the cluster ID.
         self._cookie = f"kvstore-{cluster_id:x}"
 
-    def token(self, request: web.Request) -> str:
+    def token(self, request: Request) -> str:
         """Returns the token in the request's cookie, or "" if there is none."""
         return request.cookies.get(self._cookie, "")
 
-    async def login(self, req: ApiRequest) -> web.StreamResponse:
+    async def login(self, req: ApiRequest) -> Response:
         """POST /login"""
         fields = await req.string_fields("user", "password")
         if not fields.get("user"):
             reject("user is required", 'Send {"user": "…", "password": "…"}.')
         note_kind(None)  # the Authenticate RPC records the login
         token = await self._logins.log_in(fields["user"], fields.get("password", ""), req.caller)
-        response = respond({"user": fields["user"], "token": token})
-        response.set_cookie(
-            self._cookie,
-            token,
-            path="/",
-            httponly=True,
-            samesite="Strict",
-            secure=req.request.secure,
-        )
-        return response
+        cookie = self._set_cookie(token, {"secure": req.request.channel.secure})
+        return respond({"user": fields["user"], "token": token}, headers=cookie)
 
-    async def logout(self, req: ApiRequest) -> web.StreamResponse:
+    async def logout(self, req: ApiRequest) -> Response:
         """POST /logout"""
         note_kind(None)  # it only deletes the cookie
-        response = respond({})
-        response.del_cookie(self._cookie, path="/", httponly=True, samesite="Strict")
-        return response
+        expired = {"max-age": "0", "expires": "Thu, 01 Jan 1970 00:00:00 GMT"}
+        return respond({}, headers=self._set_cookie("", expired))
+
+    def _set_cookie(self, token: str, attributes: Mapping[str, Any]) -> dict[str, str]:
+        """Returns the header that stores a token in the browser."""
+        cookie = SimpleCookie({self._cookie: token})[self._cookie]
+        cookie.update({"path": "/", "samesite": "Strict", **attributes})
+        cookie["httponly"] = True
+        return {"Set-Cookie": cookie.OutputString()}

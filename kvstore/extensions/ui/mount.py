@@ -5,12 +5,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from aiohttp import web
-
 from kvstore.base.async_interface import load
 from kvstore.base.audit_events import INSTANCE_FIELDS, AuditRules
 from kvstore.extensions.ui.peer_methods import STATS_METHOD
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.interface import (
+    Request,
+    Response,
+    ServerContext,
+    Wait,
+)
 
 if TYPE_CHECKING:
     from kvstore.extensions.ui.app import WebUi
@@ -30,16 +33,12 @@ class WebUiMount:
         self._context = context
         self._ui: WebUi | None = None
         self._stopped = False
-        self.handlers = (
-            ("/", self.handle),
-            ("/ui{path:(/.*)?}", self.handle),
-            (r"/api{path:(/[\s\S]*)?}", self.handle),  # keys may contain newlines
-        )
-        """(path, handler) pairs, for all HTTP methods."""
+        self.handlers = [(path, self.handle) for path in ("/", "/ui", "/ui/*", "/api", "/api/*")]
+        """(path, handler) pairs for the `Router`."""
         context.member.cluster.register_rpc(STATS_METHOD, self._serve_stats)
 
-    async def handle(self, request: web.Request) -> web.StreamResponse:
-        return await (await self._load()).handle(request)
+    async def handle(self, request: Request) -> Response | Wait:
+        return await (self._ui or await self._load()).handle(request)
 
     async def _serve_stats(self, _request: Any) -> Any:
         """Returns this member's statistics for another member's web UI."""

@@ -5,13 +5,14 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from aiohttp import web
-
 from kvstore import __version__
 from kvstore.extensions.ui.request import BASE, ApiRequest, ApiRoute, Param
 from kvstore.extensions.ui.response import respond
 from kvstore.extensions.ui.routes import ROUTES
 from kvstore.extensions.ui.schemas import NAMES, SCHEMAS
+from kvstore.frontends.http.interface import (
+    Response,
+)
 
 _JSON: Final = "application/json"
 _PROBLEM: Final = {
@@ -23,7 +24,7 @@ _PROBLEM: Final = {
 class OpenApiHandlers:
     """Serves GET /openapi.json."""
 
-    async def openapi(self, _req: ApiRequest) -> web.StreamResponse:
+    async def openapi(self, _req: ApiRequest) -> Response:
         """Returns the OpenAPI document, which is the same for all users."""
         return respond(describe())
 

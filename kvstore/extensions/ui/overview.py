@@ -5,13 +5,14 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from typing import Any, Final
 
-from aiohttp import web
-
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup
 from kvstore.extensions.ui.response import respond
 from kvstore.extensions.ui.service_list import FAILING, HEALTHY, ServiceList
 from kvstore.extensions.ui.write_access import WriteAccess
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.interface import (
+    Response,
+    ServerContext,
+)
 from kvstore.pb.names import alarm_name
 from kvstore.registry.interface import PRINCIPAL
 from kvstore.store.member.interface import Member
@@ -69,7 +70,7 @@ class OverviewHandlers(HandlerGroup):
         self._service_list = service_list
         self._write_access = write_access
 
-    async def overview(self, req: ApiRequest) -> web.StreamResponse:
+    async def overview(self, req: ApiRequest) -> Response:
         """Returns everything that the web UI needs for its first render."""
         rows = await self._service_list.rows(self._authenticator.permissions)
         principal = PRINCIPAL.get()

@@ -7,12 +7,13 @@ from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any, Final, NoReturn
 
-from aiohttp import web
-
 from kvstore.base.audit_notes import note_kind
 from kvstore.extensions.ui import representations
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, respond
+from kvstore.frontends.http.interface import (
+    Response,
+)
 from kvstore.model.checks.interface import BadAddressError, split_address
 from kvstore.model.instances import ROUTABLE, Instance, Status, ValidationError, decode
 from kvstore.model.interface import DEFAULT_GRACE_S, InstanceName, check_instance_id, instance_key
@@ -51,7 +52,7 @@ _ZERO_TIMES: Final = (None, "", "0001-01-01T00:00:00Z")
 class RegistrationHandlers(HandlerGroup):
     """Serves the registry's write endpoints."""
 
-    async def register(self, req: ApiRequest) -> web.StreamResponse:
+    async def register(self, req: ApiRequest) -> Response:
         """POST /services/{service}/instances"""
         service = req.service()
         body = await req.json()
@@ -102,7 +103,7 @@ class RegistrationHandlers(HandlerGroup):
             permit_key(self._member, instance_key(name))
             return await registry.writes.run((instance_key(name),), attempt)
 
-    async def heartbeat(self, req: ApiRequest) -> web.StreamResponse:
+    async def heartbeat(self, req: ApiRequest) -> Response:
         """PUT /services/{service}/instances/{id}/heartbeat"""
         note_kind(None)
         name = req.instance()
@@ -117,7 +118,7 @@ class RegistrationHandlers(HandlerGroup):
             )
         return respond({"ttl_s": ttl_s})
 
-    async def deregister(self, req: ApiRequest) -> web.StreamResponse:
+    async def deregister(self, req: ApiRequest) -> Response:
         """DELETE /services/{service}/instances/{id}"""
         name = req.instance()
         permit_key(self._member, instance_key(name))
@@ -125,7 +126,7 @@ class RegistrationHandlers(HandlerGroup):
         instance_json = representations.entry(last) if last and last.instance else None
         return respond({"existed": last is not None, "instance": instance_json})
 
-    async def set_status(self, req: ApiRequest) -> web.StreamResponse:
+    async def set_status(self, req: ApiRequest) -> Response:
         """POST /services/{service}/instances/{id}/status"""
         name = req.instance()
         permit_key(self._member, instance_key(name))

@@ -121,7 +121,7 @@ class ApiRequest:
         self.token = client.token
         """The client's authentication token."""
         self._client = client
-        self._explicit = read_query(client.request.rel_url.raw_query_string, route)
+        self._explicit = read_query(client.request.line.query_string, route)
         self._params = {each.name: each.default for each in route.params} | self._explicit
 
     def name(self, name: str) -> str:

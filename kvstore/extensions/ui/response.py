@@ -8,8 +8,6 @@ from http import HTTPStatus
 from types import MappingProxyType
 from typing import Any, Final
 
-from aiohttp import web
-
 from kvstore.errors import (
     FUTURE_REVISION,
     NO_SPACE,
@@ -18,8 +16,13 @@ from kvstore.errors import (
     Code,
     EtcdError,
 )
-from kvstore.frontends.http.api_base import NO_HEADERS, ApiError
-from kvstore.frontends.http.interface import needs_login
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.interface import (
+    NO_HEADERS,
+    Dependencies,
+    Response,
+    needs_login,
+)
 from kvstore.frontends.http.time_slicing import time_sliced
 
 HEADERS: Final = MappingProxyType(
@@ -91,7 +94,7 @@ class UiApiError(ApiError):
         self.error = error
         self.do = do
 
-    def respond(self) -> web.Response:
+    def respond(self) -> Response:
         """Returns the JSON error response."""
         body = {"error": self.error, "message": self.text, "do": self.do}
         return respond(body, HTTPStatus(self.status), self.headers)
@@ -157,14 +160,17 @@ def json_bytes(value: Any) -> bytes:
 
 def respond(
     value: Any, status: HTTPStatus = HTTPStatus.OK, headers: Mapping[str, str] = NO_HEADERS
-) -> web.Response:
+) -> Response:
     """Returns a response with `value` serialized as JSON."""
     return respond_json(json_bytes(value), status, headers)
 
 
 def respond_json(
-    body: bytes, status: HTTPStatus = HTTPStatus.OK, headers: Mapping[str, str] = NO_HEADERS
-) -> web.Response:
+    body: bytes,
+    status: HTTPStatus = HTTPStatus.OK,
+    headers: Mapping[str, str] = NO_HEADERS,
+    dependencies: Dependencies | None = None,
+) -> Response:
     """Returns a response for already serialized JSON, adding a newline for readability in a
     terminal."""
-    return web.Response(status=status, body=body + b"\n", headers={**HEADERS, **headers})
+    return Response(body + b"\n", status, {**HEADERS, **headers}, dependencies=dependencies)

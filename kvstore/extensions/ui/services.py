@@ -5,15 +5,17 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import Any
 
-from aiohttp import web
-
 from kvstore.base.parsing.go_values import BadValueError, parse_timestamp
 from kvstore.base.result_meter import reserve_for_task
 from kvstore.extensions.ui import limits, representations
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, permit, reject
 from kvstore.extensions.ui.response import TEXT_HEADERS, json_list, json_text, respond, respond_json
 from kvstore.extensions.ui.service_list import ServiceList
-from kvstore.frontends.http.interface import ServerContext, offer
+from kvstore.frontends.http.interface import (
+    Dependencies,
+    Response,
+    ServerContext,
+)
 from kvstore.model.interface import InstanceName, ServiceName, format_time
 from kvstore.registry.interface import (
     EVERYTHING,
@@ -42,7 +44,7 @@ class ServiceHandlers(HandlerGroup):
         self._as_json = CachedLookups(self._registry, "http", _instances_json)
         self._as_text = CachedLookups(self._registry, "http", _addresses_text)
 
-    async def services(self, req: ApiRequest) -> web.StreamResponse:
+    async def services(self, req: ApiRequest) -> Response:
         """GET /services"""
         namespace, after = req.text("namespace"), req.text("after")
         if namespace:
@@ -60,14 +62,15 @@ class ServiceHandlers(HandlerGroup):
         first = bisect_right(matches, after, key=lambda line: line.cursor)
         page = matches[first : first + limit + 1]
         next_cursor = page[limit - 1].cursor if len(page) > limit > 0 else ""
-        self._offer_at(req, revision)
+        dependencies = self._unchanged_since(revision)
         serialized = ",".join([line.text for line in page[:limit]])
         return respond_json(
             f'{{"revision":{revision},"total":{len(matches)},"services":[{serialized}],'
-            f'"next":{json_text(next_cursor)}}}'.encode()
+            f'"next":{json_text(next_cursor)}}}'.encode(),
+            dependencies=dependencies,
         )
 
-    async def service(self, req: ApiRequest) -> web.StreamResponse:
+    async def service(self, req: ApiRequest) -> Response:
         """GET /services/{service}"""
         name = req.service()
         permit(self._authenticator, name)
@@ -81,7 +84,7 @@ class ServiceHandlers(HandlerGroup):
         state = ExplainContext(
             self._registry.has_leader, None, None if note is None else note.fields, result.standby
         )
-        self._offer_at(req, result.revision)
+        dependencies = self._unchanged_since(result.revision)
         after = req.text("after")
         entries = [each for each in result.entries if each.name.id > after]
         limit = req.number("limit")
@@ -89,10 +92,11 @@ class ServiceHandlers(HandlerGroup):
         next_cursor = entries[limit - 1].name.id if len(entries) > limit > 0 else ""
         return respond_json(
             f'{{"revision":{result.revision},"summary":{line.text},'
-            f'"instances":{serialized},"next":{json_text(next_cursor)}}}'.encode()
+            f'"instances":{serialized},"next":{json_text(next_cursor)}}}'.encode(),
+            dependencies=dependencies,
         )
 
-    async def instance(self, req: ApiRequest) -> web.StreamResponse:
+    async def instance(self, req: ApiRequest) -> Response:
         """GET /services/{service}/instances/{id}"""
         name = req.instance()
         permit(self._authenticator, name.of)
@@ -110,7 +114,7 @@ class ServiceHandlers(HandlerGroup):
             }
         )
 
-    async def find(self, req: ApiRequest) -> web.StreamResponse:
+    async def find(self, req: ApiRequest) -> Response:
         """GET /find/{service}"""
         name = req.service()
         permit(self._authenticator, name)
@@ -119,24 +123,23 @@ class ServiceHandlers(HandlerGroup):
         if req.text("as") == "text":
             found = await self._as_text.get(name, selection)
             permit(self._authenticator, name)
-            offer(req.request, found.is_current)
-            return web.Response(body=found.data, headers=TEXT_HEADERS)
+            dependencies = Dependencies(found.is_current)
+            return Response(found.data, headers=TEXT_HEADERS, dependencies=dependencies)
         found = await self._as_json.get(name, selection)
         await reserve_for_task(len(found.data))
         permit(self._authenticator, name)
         catalog, revision, is_current = self._registry.catalog, found.revision, found.is_current
-        offer(req.request, lambda: catalog.revision == revision and is_current())
-        return respond_json(b'{"revision":%d,"instances":%b}' % (revision, found.data))
+        return respond_json(
+            b'{"revision":%d,"instances":%b}' % (revision, found.data),
+            dependencies=Dependencies(lambda: catalog.revision == revision and is_current()),
+        )
 
-    def _offer_at(self, req: ApiRequest, revision: int) -> None:
-        """Lets the fast path repeat a response until the store changes or the leader is lost.
-
-        Without it, a list of 100 services takes 6 times the CPU time on a two-core host, and a
-        service with ten instances 16 times.
-        """
+    def _unchanged_since(self, revision: int) -> Dependencies | None:
+        """Lets the server cache a response until the store changes or the leader is lost."""
         registry, catalog = self._registry, self._registry.catalog
-        if registry.has_leader:
-            offer(req.request, lambda: catalog.revision == revision and registry.has_leader)
+        if not registry.has_leader:
+            return None
+        return Dependencies(lambda: catalog.revision == revision and registry.has_leader)
 
 
 async def _instances_json(result: LookupResult) -> bytes:
@@ -170,7 +173,7 @@ def _explained(entry: CatalogEntry, state: ExplainContext) -> dict[str, Any]:
 class HistoryHandlers(HandlerGroup):
     """Serves the service history retained by this member."""
 
-    async def history(self, req: ApiRequest) -> web.StreamResponse:
+    async def history(self, req: ApiRequest) -> Response:
         """GET /services/{service}/history"""
         service = req.service()
         permit(self._authenticator, service)
@@ -207,7 +210,7 @@ class HistoryHandlers(HandlerGroup):
         oldest = await self._registry.history.oldest()
         return "" if oldest is None else format_time(oldest[1])
 
-    async def _instances_at(self, service: ServiceName, time_ms: int) -> web.StreamResponse:
+    async def _instances_at(self, service: ServiceName, time_ms: int) -> Response:
         """Returns a service's instances as they were at the given time."""
         past = await self._registry.history.at(service, time_ms=time_ms)
         permit(self._authenticator, service)

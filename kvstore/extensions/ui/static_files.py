@@ -16,9 +16,14 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from aiohttp import web
-
-from kvstore.frontends.http.interface import accepts_gzip, header_list
+from kvstore.frontends.http.interface import (
+    Request,
+    Response,
+    accepts_gzip,
+    header_list,
+    not_found,
+    status_response,
+)
 
 _FOLDER: Final = Path(__file__).parent / "static"
 _TYPES: Final = MappingProxyType(
@@ -73,7 +78,7 @@ class StaticFiles:
     def __init__(self) -> None:
         self._files: _Files | None = None
 
-    async def handle(self, request: web.Request) -> web.StreamResponse:
+    async def handle(self, request: Request) -> Response:
         """Serves one static file."""
         if self._files is None:
             self._files = await asyncio.to_thread(_read, _FOLDER)
@@ -81,10 +86,10 @@ class StaticFiles:
             return _respond(request, self._files.main, _REVALIDATE)
         content_hash, _, name = request.path.removeprefix("/ui").removeprefix("/").partition("/")
         if not content_hash:
-            raise web.HTTPFound("/")
+            return status_response(HTTPStatus.FOUND, {"Location": "/"})
         file = self._files.others.get(name)
         if file is None:
-            raise web.HTTPNotFound
+            return await not_found(request)
         # During a rolling upgrade, one member's index may request assets from another member.
         return _respond(
             request, file, _IMMUTABLE if content_hash == self._files.content_hash else _REVALIDATE
@@ -127,15 +132,15 @@ def _file(name: str, content: bytes) -> _File:
     return _File(content, gzip.compress(content, mtime=0), tag, _TYPES[Path(name).suffix])
 
 
-def _respond(request: web.Request, file: _File, cache_control: str) -> web.Response:
+def _respond(request: Request, file: _File, cache_control: str) -> Response:
     # A strong tag identifies the exact bytes, so the two encodings cannot share it.
     tag = f"W/{file.tag}" if accepts_gzip(request) else file.tag
     headers = {**_SECURITY_HEADERS, "ETag": tag, "Cache-Control": cache_control}
     if_none_match = header_list(request.headers, "If-None-Match")
     if if_none_match == "*" or file.tag in if_none_match:
-        return web.Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
+        return Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
     headers["Content-Type"] = file.content_type
     if accepts_gzip(request):
         headers["Content-Encoding"] = "gzip"
-        return web.Response(body=file.gzipped, headers=headers)
-    return web.Response(body=file.raw, headers=headers)
+        return Response(body=file.gzipped, headers=headers)
+    return Response(body=file.raw, headers=headers)

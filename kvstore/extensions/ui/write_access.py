@@ -10,10 +10,14 @@ import re
 from http import HTTPStatus
 from typing import Final
 
-from aiohttp import HttpVersion11, web
-
 from kvstore.extensions.ui.response import UiApiError
-from kvstore.frontends.http.interface import LOCAL_NAME, ServerContext, address_of, name_of
+from kvstore.frontends.http.interface import (
+    LOCAL_NAME,
+    Request,
+    ServerContext,
+    address_of,
+    name_of,
+)
 
 _FORWARDED: Final = re.compile(r"forwarded|via|x-(forwarded|envoy)-.*|x-real-ip|.*-client-ip", re.I)
 """Headers added by proxies. If one is present, the connection's address is the proxy's and not the
@@ -27,11 +31,11 @@ class WriteAccess:
         self._authenticator = context.authenticator
         self._allow_remote = context.http_writes
 
-    def may_change(self, request: web.Request) -> bool:
+    def may_change(self, request: Request) -> bool:
         """Returns whether this client may write at all."""
         return self._authenticator.enabled or self._allow_remote or _is_local(request)
 
-    def check_caller(self, request: web.Request) -> None:
+    def check_caller(self, request: Request) -> None:
         """Raises `UiApiError` if this client may not write."""
         if not self.may_change(request):
             raise forbidden(
@@ -46,17 +50,17 @@ def forbidden(message: str, do: str) -> UiApiError:
     return UiApiError(HTTPStatus.FORBIDDEN, "forbidden", message, do)
 
 
-def _is_local(request: web.Request) -> bool:
+def _is_local(request: Request) -> bool:
     """Returns whether the client is a process on this host rather than a proxy for a remote client.
 
     Not every proxy adds forwarding headers, but most preserve the Host header. nginx does neither
     by default, but it then uses HTTP/1.0.
     """
-    if request.version < HttpVersion11 or any(map(_FORWARDED.fullmatch, request.headers)):
+    if request.line.is_http10 or any(map(_FORWARDED.fullmatch, request.headers)):
         return False
     if not _is_loopback(name_of(request.headers.get("Host", "").lower())):
         return False
-    peer = None if request.transport is None else request.transport.get_extra_info("peername")
+    peer = request.channel.peer
     if isinstance(peer, tuple):
         return _is_loopback(str(peer[0]))
     # A Unix socket client has an empty peer name. None means that the client has already

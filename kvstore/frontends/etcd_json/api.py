@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Callable, Mapping
-from functools import partial
+from functools import lru_cache, partial
 from http import HTTPStatus
 from io import BytesIO
 from typing import Final, NamedTuple, cast
@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 import kvstore.pb.rpc_pb2
 import kvstore.pb.v3election_pb2
-import kvstore.pb.v3lock_pb2  # noqa: F401
+import kvstore.pb.v3lock_pb2
 from kvstore.base.audit_notes import note_api, note_error, note_kind
 from kvstore.base.tasks import running
 from kvstore.errors import CANCELED, PERMISSION_DENIED, Code, EtcdError, detach
@@ -29,15 +29,12 @@ from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls, Send
 from kvstore.frontends.grpc.limits import REQUEST_OVERHEAD_BYTES
 from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.http.api_base import HttpApi
-from kvstore.frontends.http.bodies import BodyTooLargeError, body_chunks, parse_body, take_buffered
-from kvstore.frontends.http.fast_path import exchange_of, offer_callback
-from kvstore.frontends.http.flow_control import FlowControl
+from kvstore.frontends.http.bodies import BodyTooLargeError, body_chunks, parse_body
 from kvstore.frontends.http.half_close import rule_out_disconnect
-from kvstore.frontends.http.messages import exempt_from_slow_log, make_response, start_stream
-from kvstore.frontends.http.replays import Render
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response, header_lines, text_response
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.security.settings import certificate_user
-from kvstore.store.member.callbacks import Done, converted
+from kvstore.frontends.http.websocket import serve_websocket
 
 _ACQUIRING_PATHS = ("lock/lock", "election/campaign")
 _COMMON_NAME_ERROR = "CommonName of client sending a request against gateway will be ignored and not used as expected\n"  # noqa: E501
@@ -62,45 +59,53 @@ class EtcdJsonApi(HttpApi):
         self._auth_enabled = auth_enabled
         self.stop = self._calls.stop
         """Cancels all calls and rejects new ones."""
-        self.handlers = (("/v3", _redirect_to_slash), ("/v3{beta:(beta)?}/{path:.*}", self.handle))
-        """(path, handler) pairs, for all HTTP methods."""
+        self.handlers = (
+            ("/v3", _redirect_to_slash),
+            ("/v3/*", self.handle),
+            ("/v3beta/*", self.handle),
+        )
+        """(path, handler) pairs for the `Router`."""
 
-    def _error_response(self, request: web.Request, error: Exception) -> web.Response | None:
+    def _error_response(self, request: Request, error: Exception) -> Response | None:
         match error:
-            case EtcdError() if (exchange := exchange_of(request)) and error is exchange.failure:
-                return stream_error_response(error)  # from a keep-alive's callback
             case EtcdError():
                 return error_response(error)
             case BodyTooLargeError():
                 return error_response(too_large(error.size, error.max_bytes))
             case ConnectionError():  # the client disconnected, so the response is discarded
-                return web.Response()
+                return Response()
         return None
 
-    async def _respond(self, request: web.Request) -> web.StreamResponse:
+    async def _respond(self, request: Request) -> Response:
         note_api("etcd-json")
         note_kind(None)  # reads use POST too, and each RPC records itself
-        exempt_from_slow_log(request)  # only the RPC knows the user and the keys
-        transport = request.transport
-        if transport is not None and certificate_user(transport) and self._auth_enabled():
+        request.is_timed = False  # only the RPC knows the user and the keys
+        if request.channel.user and self._auth_enabled():
             # Over gRPC the certificate would identify a user, but here it does not. Reject the
             # request rather than run it under an unexpected identity.
             note_error(PERMISSION_DENIED)
-            return web.Response(status=HTTPStatus.BAD_REQUEST, text=_COMMON_NAME_ERROR)
-        route = self._routes.get(request.match_info["path"])
+            return text_response(_COMMON_NAME_ERROR, HTTPStatus.BAD_REQUEST)
+        route = self._routes.get(request.path.split("/", 2)[2])
         if route is None:
             raise EtcdError(Code.NOT_FOUND, "Not Found")
-        if request.method == "GET" and request.headers.get("Upgrade", "").lower() == "websocket":
-            return await self._serve_websocket(request, route)
         if request.method != "POST":
+            is_upgrade = request.headers.get("Upgrade", "").lower() == "websocket"
+            if request.method == "GET" and is_upgrade:
+                return await self._serve_websocket(request, route)
             raise EtcdError(Code.UNIMPLEMENTED, "Method Not Allowed")
-        return await self._call(request, route)
-
-    async def _call(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
         method, caller = route.method, caller_of(request)
-        text = take_buffered(request, limits.BUFFERED_BYTES)
-        if isinstance(method, BidiMethod):
-            return await self._stream(request, route, caller, text or b"")
+        text = request.buffered_body(limits.BUFFERED_BYTES)
+        if not isinstance(method, BidiMethod):
+            return await self._call(request, route, caller, text)
+        if method.name == "LeaseKeepAlive" and text is not None and FLAT_OBJECT.fullmatch(text):
+            return await self._keep_alive_once(route, method, caller, text)
+        return await self._stream(request, route, caller, text or b"")
+
+    async def _call(
+        self, request: Request, route: JsonRoute, caller: CallerInfo, text: bytes | None
+    ) -> Response:
+        """Serves a method that takes one request. `text` is the body if it has been read."""
+        method = route.method
         if text is not None:
             payload = _encoded(route.request, text)
         else:
@@ -111,20 +116,33 @@ class EtcdJsonApi(HttpApi):
             await rule_out_disconnect(request)
         result = await self._calls.unary(method, payload, caller)
         if len(result) <= limits.CHUNK_BYTES:
-            return _ok(request, write(route.response.FromString(result)).encode())
-        response = _ok(request, None)
-        write_chunk = await start_stream(request, response)
-        if isinstance(request.transport, FlowControl):
-            request.transport.source_bytes = len(result)
+            return _ok(write(route.response.FromString(result)).encode())
+        response = _ok()
+        write_chunk = request.start_stream(response)
+        request.channel.transport.source_bytes = len(result)
         async for part in time_sliced(chunks(route.response, result)):
             await write_chunk(part.encode())
-        if isinstance(request.transport, FlowControl):
-            request.transport.source_bytes = 0
+        request.channel.transport.source_bytes = 0
+        return response
+
+    async def _keep_alive_once(
+        self, route: JsonRoute, method: BidiMethod, caller: CallerInfo, text: bytes
+    ) -> Response:
+        """Serves a keep-alive stream whose body is one object, and so has one response."""
+        try:
+            is_short = len(text) <= limits.KEEP_ALIVE_BYTES
+            payload = _encoded_keep_alive(text) if is_short else _encoded(route.request, text)
+            result = await self._calls.single_request(method, payload, caller)
+        except EtcdError as error:
+            detach(error)
+            return stream_error_response(error)
+        response = _ok(_line(route.response, result))
+        response.is_chunked = True  # see `_LineWriter`
         return response
 
     async def _stream(
-        self, request: web.Request, route: JsonRoute, caller: CallerInfo, data: bytes
-    ) -> web.StreamResponse:
+        self, request: Request, route: JsonRoute, caller: CallerInfo, data: bytes
+    ) -> Response:
         """Serves a streaming method with one JSON object per line. `data` is the request of a
         server-streaming method, or else the body if it has been read."""
         lines = _LineWriter(request, route.response)
@@ -132,10 +150,6 @@ class EtcdJsonApi(HttpApi):
         try:
             if not isinstance(method, BidiMethod):
                 await self._calls.stream(cast("StreamMethod", method), data, caller, lines.send)
-            elif FLAT_OBJECT.fullmatch(data):
-                await self._calls.session(method, _encoded(route.request, data), caller, lines.send)
-                if method.name == "LeaseKeepAlive" and caller.timeout_s is None:
-                    self._offer_keep_alive(request, route, caller.metadata)
             else:
                 requests = self._payloads(route, caller, body_chunks(request), data)
                 await self._calls.session(method, requests, caller, lines.send)
@@ -144,36 +158,14 @@ class EtcdJsonApi(HttpApi):
             if lines.response is None:
                 return stream_error_response(error)
             await lines.write(f'{{"error":{error_text(error)}}}\n'.encode())
-        return lines.response or web.Response()
+        return lines.response or Response()
 
-    def _offer_keep_alive(
-        self, request: web.Request, route: JsonRoute, metadata: Mapping[str, str | bytes]
-    ) -> None:
-        """Lets the fast path serve later keep-alives with the same headers."""
-
-        def keep_alive(text: bytes, peer: str, done: Done[Render]) -> Callable[[], None] | None:
-            try:
-                is_usable = FLAT_OBJECT.fullmatch(text) and not self._calls.stopped
-                payload = _encoded(route.request, text) if is_usable else None
-            except EtcdError as error:
-                detach(error)
-                payload = None
-            if payload is None:
-                done(None, None)
-                return None
-            reply: Done[bytes] = converted(lambda data: partial(_line, route.response, data), done)
-            method, caller = cast("BidiMethod", route.method), CallerInfo(metadata, peer, None)
-            return self._calls.single_request(method, payload, caller, reply)
-
-        if (exchange := exchange_of(request)) is not None:
-            exchange.is_authorized = lambda: True  # each call verifies its token
-            user = exchange.key[2]  # `_respond` rejects a certificate that would identify one
-            offer_callback(request, keep_alive, lambda: not (user and self._auth_enabled()))
-
-    async def _serve_websocket(self, request: web.Request, route: JsonRoute) -> web.StreamResponse:
+    async def _serve_websocket(self, request: Request, route: JsonRoute) -> Response:
         """Serves a method over a WebSocket. Sends each response as one text message."""
         caller = authorize(caller_of(request), request)
-        socket = await accept(request, self._bodies.max_bytes_for(caller))
+        socket = web.WebSocketResponse(
+            protocols=(_PROTOCOL,), max_msg_size=self._bodies.max_bytes_for(caller), compress=False
+        )
         is_stream = not isinstance(route.method, UnaryMethod)
 
         async def send(message: bytes) -> None:
@@ -181,15 +173,16 @@ class EtcdJsonApi(HttpApi):
             text = await _to_json(route.response, message, start, end)
             await socket.send_frame(text, WSMsgType.TEXT)
 
-        try:
-            await self._run(route, caller, text_messages(socket), send)
-        except EtcdError as error:
-            detach(error)
-            text = error_text(error)
-            if not socket.closed:
-                await socket.send_str(f'{{"error":{text}}}' if is_stream else text)
-        await socket.close()
-        return socket
+        async def converse() -> None:
+            try:
+                await self._run(route, caller, text_messages(socket), send)
+            except EtcdError as error:
+                detach(error)
+                text = error_text(error)
+                if not socket.closed:
+                    await socket.send_str(f'{{"error":{text}}}' if is_stream else text)
+
+        return await serve_websocket(request, socket, converse)
 
     async def _run(
         self, route: JsonRoute, caller: CallerInfo, messages: AsyncIterator[bytes], send: Send
@@ -235,15 +228,15 @@ class _LineWriter:
     As in etcd, each line is one HTTP chunk, because some clients parse chunks individually.
     """
 
-    def __init__(self, request: web.Request, kind: type[Message]) -> None:
+    def __init__(self, request: Request, kind: type[Message]) -> None:
         self._request = request
         self._kind = kind
-        self.response: web.StreamResponse | None = None
+        self.response: Response | None = None
 
     async def send(self, message: bytes) -> None:
         if self.response is None:
-            self.response = _ok(self._request, None)
-            self.write = await start_stream(self._request, self.response)
+            self.response = _ok()
+            self.write = self._request.start_stream(self.response)
         if len(message) <= limits.CHUNK_BYTES:
             await self.write(_line(self._kind, message))
         else:
@@ -259,6 +252,12 @@ def _encoded(kind: type[Message], text: bytes) -> bytes:
     return read(kind, text).SerializeToString()
 
 
+@lru_cache(limits.KEEP_ALIVE_CACHE_ENTRIES)
+def _encoded_keep_alive(text: bytes) -> bytes:
+    """Clients repeat their keep-alives unchanged."""
+    return _encoded(kvstore.pb.rpc_pb2.LeaseKeepAliveRequest, text)
+
+
 async def _to_json(kind: type[Message], message: bytes, start: bytes, end: bytes) -> bytes:
     """Converts a large message to JSON between `start` and `end`, yielding to the event loop
     between chunks."""
@@ -270,8 +269,8 @@ async def _to_json(kind: type[Message], message: bytes, start: bytes, end: bytes
     return text.getvalue()
 
 
-async def _redirect_to_slash(_request: web.Request) -> web.StreamResponse:
-    return web.Response(status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": "/v3/"})
+async def _redirect_to_slash(_request: Request) -> Response:
+    return Response(status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": "/v3/"})
 
 
 # ---- paths --------------------------------------------------------------------------------------
@@ -374,7 +373,7 @@ OK_HEADERS: Mapping[str, str] = {
     **TYPE_HEADERS,
     "Grpc-Metadata-Content-Type": "application/grpc",
 }
-_OK_LINES: Final = "".join(f"\r\n{k}: {v}" for k, v in OK_HEADERS.items() if k not in TYPE_HEADERS)
+_OK_LINES: Final = header_lines(OK_HEADERS)
 
 _STATUS: Mapping[Code, int] = {
     Code.OK: HTTPStatus.OK,
@@ -397,9 +396,9 @@ _STATUS: Mapping[Code, int] = {
 }
 
 
-def _ok(request: web.Request, body: bytes | None) -> web.Response:
-    """Returns a successful response. A `body` of None is streamed."""
-    return make_response(request, 200, dict(TYPE_HEADERS), body, _OK_LINES)
+def _ok(body: bytes = b"") -> Response:
+    """Returns a successful response."""
+    return Response(body, lines=_OK_LINES)
 
 
 def error_text(error: EtcdError) -> str:
@@ -408,21 +407,21 @@ def error_text(error: EtcdError) -> str:
     return json.dumps(fields, ensure_ascii=False, separators=(",", ":"))
 
 
-def error_response(error: EtcdError) -> web.Response:
+def error_response(error: EtcdError) -> Response:
     """Returns the response for a failed unary call."""
     return _response(error, error_text(error))
 
 
-def stream_error_response(error: EtcdError) -> web.Response:
+def stream_error_response(error: EtcdError) -> Response:
     """Returns the response for a stream that failed before sending anything."""
     return _response(error, f'{{"error":{error_text(error)}}}\n')
 
 
-def _response(error: EtcdError, text: str) -> web.Response:
+def _response(error: EtcdError, text: str) -> Response:
     headers = dict(TYPE_HEADERS)
     if error.code is Code.UNAUTHENTICATED:
         headers["WWW-Authenticate"] = error.message
-    return web.Response(status=_STATUS[error.code], headers=headers, body=text.encode())
+    return Response(status=_STATUS[error.code], headers=headers, body=text.encode())
 
 
 # ---- websockets ---------------------------------------------------------------------------------
@@ -432,7 +431,7 @@ def _response(error: EtcdError, text: str) -> web.Response:
 _PROTOCOL = "Bearer"
 
 
-def authorize(caller: CallerInfo, request: web.Request) -> CallerInfo:
+def authorize(caller: CallerInfo, request: Request) -> CallerInfo:
     """Returns the caller with its token.
 
     Browsers cannot set headers on a WebSocket, so the token is sent as the subprotocol `Bearer,
@@ -444,13 +443,6 @@ def authorize(caller: CallerInfo, request: web.Request) -> CallerInfo:
         return caller
     metadata = {**caller.metadata, "authorization": f"{_PROTOCOL} {token}"}
     return CallerInfo(metadata, caller.peer, caller.timeout_s)
-
-
-async def accept(request: web.Request, max_bytes: int) -> web.WebSocketResponse:
-    """Completes the WebSocket handshake."""
-    socket = web.WebSocketResponse(protocols=(_PROTOCOL,), max_msg_size=max_bytes, compress=False)
-    await socket.prepare(request)
-    return socket
 
 
 async def text_messages(socket: web.WebSocketResponse) -> AsyncIterator[bytes]:

@@ -8,6 +8,10 @@ SPLIT_BYTES = 4 * 1024
 BUFFERED_BYTES = SPLIT_BYTES
 """A body that has been received, and is at most this long, is read and parsed immediately."""
 
+KEEP_ALIVE_BYTES = 64
+KEEP_ALIVE_CACHE_ENTRIES = 4096
+"""The size and number of the keep-alive bodies whose encoded form is cached."""
+
 TEXT_FACTOR = 2
 """Maximum size of a JSON request as a multiple of the message size limit. Base64 alone adds a
 third."""

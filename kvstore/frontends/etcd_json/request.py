@@ -4,29 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from functools import partial
-
-from aiohttp import web
 
 from kvstore.base.memory import CLIENT, MEMORY, SMALL_BYTES, Reservation
 from kvstore.base.network.read_timeout import read_timeout_s
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.frontends.etcd_json import limits
-from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.grpc.http2.requests import parse_timeout
 from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.frontends.http.bodies import BODY_TIMEOUT, read_body
+from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.time_slicing import TimeSlice
 
 _METADATA_PREFIX = "grpc-metadata-"
 
 
-def caller_of(request: web.Request) -> CallerInfo:
+def caller_of(request: Request) -> CallerInfo:
     """Returns the caller info, including metadata and timeout. Raises EtcdError."""
+    metadata, timeout_s = request.parse_headers(_metadata_and_timeout)
+    return CallerInfo(metadata, request.channel.client, timeout_s)
+
+
+def _metadata_and_timeout(
+    headers: Mapping[str, str],
+) -> tuple[Mapping[str, str | bytes], float | None]:
     metadata: dict[str, str | bytes] = {}
     timeout_s = None
-    for name, value in request.headers.items():
+    for name, value in headers.items():
         name = name.lower()
         if name == "authorization":
             metadata[name] = value
@@ -37,8 +42,7 @@ def caller_of(request: web.Request) -> CallerInfo:
             if timeout_s is None:
                 text = f"invalid grpc-timeout: {value[:20]}"
                 raise EtcdError(Code.INVALID_ARGUMENT, text)
-    peer = "" if request.transport is None else peer_name(request.transport)
-    return CallerInfo(metadata, peer, timeout_s)
+    return metadata, timeout_s
 
 
 class BodyReader:
@@ -57,7 +61,7 @@ class BodyReader:
             return min(SMALL_BYTES, self._max_bytes)
         return self._max_bytes
 
-    async def read(self, request: web.Request, caller: CallerInfo) -> bytes:
+    async def read(self, request: Request, caller: CallerInfo) -> bytes:
         """Returns the body of a single-request call. Raises EtcdError or BodyTooLargeError."""
         return await read_body(request, self._max_bytes, partial(self._authenticate, caller))
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from functools import partial
 from time import monotonic
 from typing import Any, Final, cast
 
@@ -16,7 +15,7 @@ from google.protobuf.message import Message
 
 from kvstore.base.memory import MEMORY, SMALL_BYTES, Reservation
 from kvstore.base.result_meter import task_reservation
-from kvstore.errors import CANCELED, LEADER_CHANGED, STOPPED, Code, EtcdError, detach
+from kvstore.errors import LEADER_CHANGED, STOPPED, Code, EtcdError, detach
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.call import (
     BidiMethod,
@@ -34,7 +33,6 @@ from kvstore.frontends.grpc.http2.single_request import DEADLINE_EXCEEDED
 from kvstore.frontends.grpc.service import message_types
 from kvstore.frontends.grpc.slow_calls import record_slow_call
 from kvstore.frontends.grpc.streaming import send_all
-from kvstore.store.member.callbacks import Done
 
 _LEADER_CHANGES_MAX: Final = 3
 """The number of leader changes that a call survives."""
@@ -127,31 +125,11 @@ class _InProcessWriter:
 class _SingleResponseWriter(_InProcessWriter):
     """The transport side of a stream that has one request and one response."""
 
-    def __init__(
-        self, table: MethodTable, method: BidiMethod, caller: CallerInfo, done: Done[bytes]
-    ) -> None:
-        super().__init__(caller)
-        self._table, self._method, self._done, self._start = table, method, done, monotonic()
-        self.session: Session | None = None
-        self._response: bytes | None = None
+    response = b""
 
     def offer(self, message: bytes) -> bool:
-        self._response = message
-        self._method.sent += 1
-        self._table.sent_bytes += len(message)
+        self.response = message
         return True
-
-    def finish(self, error: EtcdError | None) -> None:
-        if self.closed:
-            return
-        super().finish(error)
-        session, self.session = self.session, None  # breaks a reference cycle
-        if session is not None:
-            session.closed()
-        if self._method.durations is not None:
-            self._method.durations.add(monotonic() - self._start)
-        self._method.handled[Code.OK if error is None else error.code] += 1
-        self._done(self._response if error is None else None, error)
 
 
 class InProcessCalls:
@@ -240,47 +218,39 @@ class InProcessCalls:
             call.notify(b"", None)
 
     async def session(
-        self,
-        method: BidiMethod,
-        requests: AsyncIterator[bytes] | bytes,
-        caller: CallerInfo,
-        send: Send,
+        self, method: BidiMethod, requests: AsyncIterator[bytes], caller: CallerInfo, send: Send
     ) -> None:
         """Runs a bidirectional method, forwarding requests and responses as they become
-        available. If `requests` is the only request, no task is needed to read it."""
+        available."""
         with _CallScope(self, method, caller.timeout_s):
             writer = _InProcessWriter(caller)
             session = method.handler(writer)
-            reader = None
+            reader = asyncio.create_task(self._read(method, session, writer, requests))
             try:
-                if isinstance(requests, bytes):
-                    self._received(method, requests)
-                    session.received(requests)
-                    session.half_closed()
-                else:
-                    reader = asyncio.create_task(self._read(method, session, writer, requests))
                 await self._write(method, session, writer, send)
             finally:
-                if reader is not None:
-                    reader.cancel()
-                    await asyncio.wait((reader,))
+                reader.cancel()
+                await asyncio.wait((reader,))
                 session.closed()
 
-    def single_request(
-        self, method: BidiMethod, payload: bytes, caller: CallerInfo, done: Done[bytes]
-    ) -> Callable[[], None]:
-        """Like `session` for one request, but without a task or a deadline. Returns a function that
-        cancels it. The session must respond with `StreamWriter.offer`, as `OrderedSession` does."""
-        method.started += 1
-        writer = _SingleResponseWriter(self.table, method, caller, done)
-        try:
-            session = writer.session = method.handler(writer)
-            self._received(method, payload)
-            session.received(payload)
-            session.half_closed()
-        except Exception as error:
-            writer.finish(handler_error(method, error))
-        return partial(writer.finish, CANCELED)
+    async def single_request(self, method: BidiMethod, payload: bytes, caller: CallerInfo) -> bytes:
+        """Runs a bidirectional method with one request, and returns the only response. The session
+        must send that with `StreamWriter.offer`, as `OrderedSession` does."""
+        with _CallScope(self, method, caller.timeout_s):
+            writer = _SingleResponseWriter(caller)
+            session = method.handler(writer)
+            try:
+                self._received(method, payload)
+                session.received(payload)
+                session.half_closed()
+                while not writer.closed:
+                    await writer.wait()
+            finally:
+                session.closed()
+            if writer.error is not None:
+                raise writer.error
+            self._sent(method, writer.response)
+        return writer.response
 
     async def _read(
         self,

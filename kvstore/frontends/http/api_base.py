@@ -6,19 +6,19 @@ import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from http import HTTPStatus
-from types import MappingProxyType
 from typing import Final
-
-from aiohttp import web
 
 from kvstore.base.audit_notes import note_error, note_retry
 from kvstore.errors import EtcdError, detach
 from kvstore.frontends.http.bodies import UNSUPPORTED_ENCODING
-from kvstore.frontends.http.fast_path import exchange_of
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import NO_HEADERS, Response, header_lines, text_response
+from kvstore.frontends.http.wait import Wait
 from kvstore.store.member.users import Users
 
-NO_HEADERS: Final[Mapping[str, str]] = MappingProxyType({})
 _PLAIN_HEADERS: Final = {"X-Content-Type-Options": "nosniff"}
+_JSON_LINES: Final = header_lines({"Content-Type": "application/json; charset=utf-8"})
+_ENCODINGS_LINES: Final = header_lines({"Accept-Encoding": "gzip, deflate"})
 _DENIALS: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 
 
@@ -40,23 +40,24 @@ class HttpApi(ABC):
     users: Users | None = None
     """Set by an API that checks permissions itself instead of calling gRPC methods."""
 
-    async def handle(self, request: web.Request, *, may_retry: bool = True) -> web.StreamResponse:
+    async def handle(self, request: Request, *, may_retry: bool = True) -> Response | Wait:
         """Handles a request, converting exceptions to error responses.
 
         A request that was denied by an outdated authentication state is handled once more.
         """
         auth = self.users.state if self.users and may_retry else None
         try:
-            if (exchange := exchange_of(request)) and exchange.failure is not None:
-                raise exchange.failure
+            if request.failure is not None:
+                raise request.failure
             return await self._respond(request)
         except Exception as error:
             response = self._error_response(request, error)
             if isinstance(error, EtcdError) and response is not None:
                 detach(error)
                 if error.message.startswith(UNSUPPORTED_ENCODING):
-                    response.set_status(HTTPStatus.UNSUPPORTED_MEDIA_TYPE)
-                    response.headers["Accept-Encoding"] = "gzip, deflate"
+                    lines = response.lines + _ENCODINGS_LINES
+                    status = HTTPStatus.UNSUPPORTED_MEDIA_TYPE
+                    response = Response(response.body, status, lines=lines)
             denied = response is not None and response.status in _DENIALS
             if not (denied and self.users and auth and await self.users.is_outdated(auth)):
                 if isinstance(error, EtcdError):
@@ -68,17 +69,22 @@ class HttpApi(ABC):
         return await self.handle(request, may_retry=False)
 
     @abstractmethod
-    async def _respond(self, request: web.Request) -> web.StreamResponse:
+    async def _respond(self, request: Request) -> Response | Wait:
         """Returns the response. Exceptions are passed to `_error_response`."""
 
     @abstractmethod
-    def _error_response(self, request: web.Request, error: Exception) -> web.Response | None:
+    def _error_response(self, request: Request, error: Exception) -> Response | None:
         """Returns the error response for an exception, or None to let it propagate."""
 
 
-def plain_text(status: HTTPStatus, text: str) -> web.Response:
+def plain_text(status: HTTPStatus, text: str) -> Response:
     """Returns a text/plain response with MIME sniffing disabled."""
-    return web.Response(status=status, text=text, headers=_PLAIN_HEADERS)
+    return text_response(text, status, _PLAIN_HEADERS)
+
+
+def json_response(text: str, status: int = HTTPStatus.OK) -> Response:
+    """Returns a response with serialized JSON."""
+    return Response(text.encode(), status, lines=_JSON_LINES)
 
 
 def gzip_body(body: bytes | bytearray) -> bytes:

@@ -10,29 +10,30 @@ import sys
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from http import HTTPStatus
 
-from aiohttp import web
-from aiohttp.typedefs import Handler
-
 from kvstore.base.extension import installed
 from kvstore.base.metrics import Metrics
 from kvstore.base.network.origins import OriginPolicy
 from kvstore.base.versions import build_id
-from kvstore.frontends.http.api_base import plain_text
+from kvstore.frontends.http.api_base import json_response, plain_text
+from kvstore.frontends.http.application import Application, Handler, Middleware
 from kvstore.frontends.http.collectors import MemberCollector, OsCollector
 from kvstore.frontends.http.cross_origin import origin_check
 from kvstore.frontends.http.exposition import Exposition
 from kvstore.frontends.http.health import LIVE_CHECKS, READY_CHECKS, HealthChecks
-from kvstore.frontends.http.messages import add_header_lines, new_application
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response, header_lines, text_response
+from kvstore.frontends.http.router import Router, only
+from kvstore.frontends.http.wait import Wait
+from kvstore.registry.response_cache import ResponseCache
 from kvstore.store.member.member import Member
 
 _LOG = logging.getLogger(__name__)
 
 _KEY_COUNT_WAIT_S = 0.05
-_CORS_LINES = (
-    "\r\nAccess-Control-Allow-Methods: POST, GET, OPTIONS, PUT, DELETE"
-    "\r\nAccess-Control-Allow-Origin: %s"
-    "\r\nAccess-Control-Allow-Headers: accept, content-type, authorization"
-)
+_CORS_HEADERS = {
+    "Access-Control-Allow-Methods": "POST, GET, OPTIONS, PUT, DELETE",
+    "Access-Control-Allow-Headers": "accept, content-type, authorization",
+}
 _UI_API_PREFIX = "/api/"
 """Path prefix of the web UI's API. Cross-origin access requires an explicitly listed origin."""
 
@@ -46,16 +47,17 @@ def make_app(
     requires_login: Callable[[], bool] | None = None,
     with_version: bool = True,
     extra_routes: Iterable[tuple[str, Handler]] = (),
-) -> web.Application:
-    """Creates the aiohttp application for one group of listeners.
+    cache: ResponseCache | None = None,
+) -> Application:
+    """Creates the application for one group of listeners.
 
     `policy` and `requires_login` are for `origin_check`. `with_version` is False on metrics-only
-    listeners. `extra_routes` holds extra (path, handler) pairs, which receive every HTTP method.
+    listeners. `extra_routes` holds extra (path, handler) pairs for the `Router`.
     """
     policy = policy or OriginPolicy()
-    app = new_application(middlewares=[origin_check(policy, requires_login), _fallback])
+    middlewares = [origin_check(policy, requires_login)]
     if policy.origins:
-        app.on_response_prepare.append(_cross_origin(policy.origins))
+        middlewares.append(_cross_origin(policy.origins))
     endpoints = _Endpoints(member, metrics, checks)
     routes: list[tuple[str, Handler]] = [
         ("/health", endpoints.health),
@@ -70,12 +72,13 @@ def make_app(
     ]
     if with_version:
         routes += [("/version", endpoints.version), ("/debug/vars", endpoints.variables)]
-    for path, handler in routes:
-        # etcd responds with 405 to every method except GET, including HEAD.
-        app.router.add_get(path, handler, allow_head=False)
-    for path, handler in extra_routes:
-        app.router.add_route("*", path, handler)
-    return app
+    # etcd responds with 405 to every method except GET, including HEAD.
+    router = Router([*((path, only(("GET",), handler)) for path, handler in routes), *extra_routes])
+
+    def handle(request: Request) -> Awaitable[Response | Wait]:
+        return _preflight() if request.method == "OPTIONS" else router.handle(request)
+
+    return Application(handle, middlewares, cache)
 
 
 class _Endpoints:
@@ -95,7 +98,7 @@ class _Endpoints:
         elif before and not problem:
             _LOG.info("%s check recovered", kind)
 
-    async def health(self, request: web.Request) -> web.Response:
+    async def health(self, request: Request) -> Response:
         exclude = frozenset(request.query.getall("exclude", []))
         serializable = request.query.get("serializable") == "true"
         health = await self._checks.health(exclude, serializable)
@@ -105,7 +108,7 @@ class _Endpoints:
     def check_all(self, kind: str, names: Sequence[str]) -> Handler:
         """Returns the handler for /livez, /readyz or one of their individual checks."""
 
-        async def handle(request: web.Request) -> web.Response:
+        async def handle(request: Request) -> Response:
             exclude = frozenset(request.query.getall("exclude", []))
             results = await self._checks.run(kind, names, exclude)
             failed = [result for result in results if result.failure]
@@ -117,30 +120,26 @@ class _Endpoints:
 
         return handle
 
-    async def version(self, _request: web.Request) -> web.Response:
+    async def version(self, _request: Request) -> Response:
         status = self._member.status.endpoint()
-        return web.Response(
-            text=_json(
-                {
-                    "etcdserver": status.version,
-                    "etcdcluster": self._member.machine.cluster_version or "not_decided",
-                    "storage": status.storage_version or "unknown",
-                    "kvstore": build_id(),
-                }
-            ),
-            content_type="application/json",
-        )
+        versions = {
+            "etcdserver": status.version,
+            "etcdcluster": self._member.machine.cluster_version or "not_decided",
+            "storage": status.storage_version or "unknown",
+            "kvstore": build_id(),
+        }
+        return json_response(_json(versions))
 
-    async def variables(self, _request: web.Request) -> web.Response:
+    async def variables(self, _request: Request) -> Response:
         """Serves etcd's debug variables, except Go's memory statistics."""
         debug_vars = {
             "cmdline": _redacted_command_line(),
             "file_descriptor_limit": resource.getrlimit(resource.RLIMIT_NOFILE)[0],
             "raft.status": self._member.status.raft(),
         }
-        return web.json_response(debug_vars)
+        return json_response(json.dumps(debug_vars))
 
-    async def metrics(self, request: web.Request) -> web.Response:
+    async def metrics(self, request: Request) -> Response:
         if self._member.status.keys.read() is None:
             # The first scrape starts the key count. For a small store it finishes within this
             # delay.
@@ -161,41 +160,35 @@ def _redacted_command_line() -> list[str]:
     return words
 
 
-def _health_response(is_healthy: bool, reason: str) -> web.Response:
-    return web.Response(
-        status=HTTPStatus.OK if is_healthy else HTTPStatus.SERVICE_UNAVAILABLE,
-        text=_json({"health": "true" if is_healthy else "false", "reason": reason}),
-        content_type="application/json",
-    )
+def _health_response(is_healthy: bool, reason: str) -> Response:
+    text = _json({"health": "true" if is_healthy else "false", "reason": reason})
+    return json_response(text, HTTPStatus.OK if is_healthy else HTTPStatus.SERVICE_UNAVAILABLE)
 
 
 def _json(value: dict[str, str]) -> str:
     return json.dumps(value, separators=(",", ":"))
 
 
-@web.middleware
-async def _fallback(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Responds to CORS preflight requests and to unknown paths."""
-    if request.method == "OPTIONS":
-        return web.Response()
-    try:
-        return await handler(request)
-    except web.HTTPNotFound:
-        return plain_text(HTTPStatus.NOT_FOUND, "404 page not found\n")
+async def _preflight() -> Response:
+    """Responds to a CORS preflight request, for any path."""
+    return Response()
 
 
-def _cross_origin(
-    allowed: Collection[str],
-) -> Callable[[web.Request, web.StreamResponse], Awaitable[None]]:
-    """Returns a hook that adds CORS headers to all responses except Host rejections."""
+def _cross_origin(allowed: Collection[str]) -> Middleware:
+    """Returns a middleware that adds CORS headers to all responses."""
 
-    async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
-        allow_all = "*" in allowed and not request.path.startswith(_UI_API_PREFIX)
-        origin = "*" if allow_all else request.headers.get("Origin", "")
-        if (allow_all or origin in allowed) and response.status != HTTPStatus.MISDIRECTED_REQUEST:
-            add_header_lines(response, _CORS_LINES % origin)
+    def wrap(handler: Handler) -> Handler:
+        def add_headers(request: Request) -> Awaitable[Response | Wait]:
+            allow_all = "*" in allowed and not request.path.startswith(_UI_API_PREFIX)
+            origin = "*" if allow_all else request.headers.get("Origin", "")
+            if allow_all or origin in allowed:
+                headers = {**_CORS_HEADERS, "Access-Control-Allow-Origin": origin}
+                request.response_lines = header_lines(headers)
+            return handler(request)
 
-    return add_headers
+        return add_headers
+
+    return wrap
 
 
 # ---- startup app --------------------------------------------------------------------------------
@@ -204,7 +197,7 @@ def _cross_origin(
 
 def make_starting_app(
     policy: OriginPolicy, waits_for: Callable[[], str], member: Member | None = None
-) -> web.Application:
+) -> Application:
     """Creates the startup application. `waits_for()` describes what startup is waiting for, or
     returns "" if unknown.
 
@@ -214,29 +207,28 @@ def make_starting_app(
     def reason() -> str:
         return waits_for() or "the member is starting"
 
-    async def live(_request: web.Request) -> web.Response:
-        return web.Response(text="ok\n")
+    async def live(_request: Request) -> Response:
+        return text_response("ok\n")
 
-    async def health(_request: web.Request) -> web.Response:
+    async def health(_request: Request) -> Response:
         return _health_response(False, reason())
 
-    async def not_ready(_request: web.Request) -> web.Response:
-        return web.Response(
-            status=HTTPStatus.SERVICE_UNAVAILABLE, text=f"[-]started failed: {reason()}\n"
-        )
+    async def not_ready(_request: Request) -> Response:
+        return text_response(f"[-]started failed: {reason()}\n", HTTPStatus.SERVICE_UNAVAILABLE)
 
-    app = new_application(middlewares=[origin_check(policy)])
-    app.router.add_get("/livez", live)
-    app.router.add_get("/livez/{check}", live)
-    app.router.add_get("/health", health)
+    routes: dict[str, Handler] = {"/livez": live, "/livez/*": live, "/health": health}
     if member is not None:
         exposition = Exposition()
         collectors = (member.status.metrics.registry, MemberCollector(member), OsCollector())
 
-        async def metrics(request: web.Request) -> web.Response:
+        async def metrics(request: Request) -> Response:
             families = (family for collector in collectors for family in collector.collect())
             return exposition.respond(request, families)
 
-        app.router.add_get("/metrics", metrics)
-    app.router.add_route("*", "/{path:.*}", not_ready)
-    return app
+        routes["/metrics"] = metrics
+    router = Router([*routes.items(), ("*", not_ready)])
+
+    def handle(request: Request) -> Awaitable[Response | Wait]:
+        return router.handle(request) if request.method in ("GET", "HEAD") else not_ready(request)
+
+    return Application(handle, (origin_check(policy),))

@@ -8,23 +8,22 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
+from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final, NamedTuple, final
-
-from aiohttp import web
+from typing import NamedTuple, final
 
 from kvstore.base.network.origins import READ_METHODS, OriginPolicy
 from kvstore.frontends.http.api_base import HttpApi
+from kvstore.frontends.http.application import Application
 from kvstore.frontends.http.authentication import HttpAuthenticator, LoginCache
 from kvstore.frontends.http.bodies import read_body
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import origin_check
-from kvstore.frontends.http.fast_path import exchange_of
-from kvstore.frontends.http.messages import new_application
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response
+from kvstore.frontends.http.wait import Wait
 from kvstore.store.member.users import UserPermissions
-
-API: Final = web.AppKey("api", HttpApi)
-"""The API of an application from `application_of`."""
 
 
 class Access(Enum):
@@ -41,7 +40,7 @@ class Access(Enum):
 class AuthenticatedRequest(NamedTuple):
     """A request that its route admits. The handler must still check `permissions`."""
 
-    request: web.Request
+    request: Request
     token: str
     permissions: UserPermissions | None
     """None if the client is unrestricted or the route is open."""
@@ -55,10 +54,15 @@ class AuthenticatedRequest(NamedTuple):
 class Route(NamedTuple):
     """How to serve one request."""
 
-    handler: Callable[[AuthenticatedRequest], Awaitable[web.StreamResponse]]
+    handler: Callable[[AuthenticatedRequest], Awaitable[Response | Wait]]
     access: Access = Access.USER
     token: str = ""
     """A token from a source that is specific to the API, such as a cookie."""
+
+
+@dataclass(frozen=True)
+class AuthenticatedApplication(Application):
+    """An application whose only handler is that of an `AuthenticatedApi`."""
 
 
 class AuthenticatedApi(HttpApi):
@@ -69,27 +73,31 @@ class AuthenticatedApi(HttpApi):
         self._authenticator = context.authenticator
         self._logins = LoginCache(context.authenticator, context.calls)
         self._origin_policy = context.origin_policy
+        self._cache = context.registry.catalog.responses
 
-    def application(self) -> web.Application:
+    def application(
+        self, lifespan: Callable[[], AbstractAsyncContextManager[object]] = nullcontext
+    ) -> Application:
         """Returns the application for a listener that serves only this API."""
-        return application_of(self, self._origin_policy, self._requires_login)
+        middlewares = (origin_check(self._origin_policy, self._requires_login),)
+        return AuthenticatedApplication(self.handle, middlewares, self._cache, lifespan)
 
     def _requires_login(self) -> bool:
         """Returns whether a client without credentials gets no stored data."""
         return self._authenticator.enabled
 
     @abstractmethod
-    def _route(self, request: web.Request) -> Route | web.Response:
+    def _route(self, request: Request) -> Route | Response:
         """Returns the route, or a response without stored data, such as a redirect.
 
         The client is not authenticated yet. Exceptions are passed to `_error_response`.
         """
 
-    def _check_write(self, _request: web.Request, _access: Access) -> None:
+    def _check_write(self, _request: Request, _access: Access) -> None:
         """Raises if the API restricts writes beyond the user's permissions, and denies this one."""
 
     @final
-    async def _respond(self, request: web.Request) -> web.StreamResponse:
+    async def _respond(self, request: Request) -> Response | Wait:
         route = self._route(request)
         if not isinstance(route, Route):
             return route
@@ -101,22 +109,15 @@ class AuthenticatedApi(HttpApi):
             permissions = await authenticator.authenticate(request, token, acl=True)
         elif access is Access.OPEN:
             token, permissions = "", None
-            if (exchange := exchange_of(request)) is not None:
-                # Even a public response can tell whether authentication is enabled.
-                was_enabled = authenticator.enabled
-                exchange.is_authorized = lambda: authenticator.enabled == was_enabled
+            # Even a public response can tell whether authentication is enabled.
+            was_enabled = authenticator.enabled
+            request.is_authorized = lambda: authenticator.enabled == was_enabled
         else:
             token = await self._logins.token(request, token)
             permissions = authenticator.permissions()
         return await handler(AuthenticatedRequest(request, token, permissions, authenticator))
 
 
-def application_of(
-    api: HttpApi, policy: OriginPolicy, requires_login: Callable[[], bool] | None = None
-) -> web.Application:
+def application_of(api: HttpApi, policy: OriginPolicy) -> Application:
     """Returns an application that passes every request that `policy` allows to `api`."""
-    app = new_application(middlewares=[origin_check(policy, requires_login)])
-    app[API] = api
-    app.router.add_route("*", "/{path:.*}", api.handle)
-    app.router.freeze()  # another route would bypass the API's checks
-    return app
+    return Application(api.handle, (origin_check(policy),))

@@ -14,8 +14,6 @@ from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Final
 
-from aiohttp import web
-
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.errors import (
     AUTH_FAILED,
@@ -26,13 +24,10 @@ from kvstore.errors import (
     detach,
 )
 from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError
-from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
-from kvstore.frontends.http.fast_path import exchange_of
-from kvstore.frontends.http.messages import channel_of
+from kvstore.frontends.http.request import Request
 from kvstore.pb import rpc_pb2
 from kvstore.registry.authorization import PRINCIPAL
-from kvstore.security.settings import certificate_user
 from kvstore.store.member.users import Principal, UserPermissions
 
 TOKEN_ERRORS: Final = (INVALID_AUTH_TOKEN, AUTH_OLD_REVISION)
@@ -92,17 +87,14 @@ class HttpAuthenticator:
         """Whether authentication is enabled."""
         return self._authenticator.auth.enabled
 
-    def caller(self, request: web.Request, token: str = "") -> CallerInfo:
+    def caller(self, request: Request, token: str = "") -> CallerInfo:
         """Returns the caller info for making in-process gRPC calls on the client's behalf, with an
         optional login `token`."""
         metadata: Mapping[str, str | bytes] = {"authorization": token} if token else {}
-        transport = request.transport
-        if transport is None:
-            return CallerInfo(metadata, "", None)
-        return CallerInfo(metadata, peer_name(transport), None, certificate_user(transport))
+        return CallerInfo(metadata, request.channel.client, None, request.channel.user)
 
     async def authenticate(
-        self, request: web.Request, token: str = "", *, acl: bool = False
+        self, request: Request, token: str = "", *, acl: bool = False
     ) -> UserPermissions | None:
         """Authenticates the client and sets it as the principal of the current task.
 
@@ -110,11 +102,10 @@ class HttpAuthenticator:
         token, or UNAVAILABLE if this member cannot verify it. Call it again after a long wait,
         during which the token may have expired. With `acl`, ACL tokens are accepted too.
         """
-        user = None if (channel := channel_of(request)) is None else channel.user
-        exchange, verified = exchange_of(request), self._verified.get(key := (token, user, acl))
+        user = request.channel.user
+        verified = self._verified.get(key := (token, user, acl))
         if verified is None or not verified.is_valid():
-            if exchange is not None:
-                exchange.is_authorized = None
+            request.is_authorized = None
             caller = CallerInfo({"authorization": token} if token else {}, "", None, user)
             identifies = bool(token) or user is not None or self.enabled
             PRINCIPAL.set(await self._authenticator.wait(caller, acl=acl) if identifies else None)
@@ -123,8 +114,7 @@ class HttpAuthenticator:
                 self._verified.put(key, verified)
         elif verified.principal is not PRINCIPAL.get():  # a modified context takes 500 bytes
             PRINCIPAL.set(verified.principal)
-        if exchange is not None:
-            exchange.is_authorized = verified.is_valid
+        request.is_authorized = verified.is_valid
         return verified.permissions
 
     def require_user(self) -> None:
@@ -175,7 +165,7 @@ class LoginCache:
         self._secret = secrets.token_bytes(32)
         self._cache: BoundedCache[bytes, _CachedLogin] = BoundedCache(_CACHE_SIZE)
 
-    async def token(self, request: web.Request, fallback_token: str = "") -> str:
+    async def token(self, request: Request, fallback_token: str = "") -> str:
         """Sets the current task's principal, and returns the token used, or "" if none was needed.
 
         `fallback_token` is a token from another source, used if the Authorization header has none.
@@ -197,7 +187,7 @@ class LoginCache:
             raise INVALID_AUTH_TOKEN
         return token
 
-    async def _authenticate_basic(self, request: web.Request, credentials: str) -> str:
+    async def _authenticate_basic(self, request: Request, credentials: str) -> str:
         name, password = _name_and_password(credentials)
         key = blake2b(f"{name}\0{password}".encode(), key=self._secret).digest()
         login = self._cache.get(key) or _CachedLogin()
@@ -216,7 +206,7 @@ class LoginCache:
                 self._cache.drop(key)
         return login.token
 
-    async def _new_token(self, request: web.Request, name: str, password: str) -> str:
+    async def _new_token(self, request: Request, name: str, password: str) -> str:
         if await self._try_token(request, password):
             return password  # the password is a long-lived token
         token = await self.log_in(name, password, self._authenticator.caller(request))
@@ -229,7 +219,7 @@ class LoginCache:
         request = rpc_pb2.AuthenticateRequest(name=name, password=password)
         return str((await self._calls.call(_AUTHENTICATE, request, caller)).token)
 
-    async def _try_token(self, request: web.Request, token: str) -> bool:
+    async def _try_token(self, request: Request, token: str) -> bool:
         """Authenticates with `token` and returns whether it is valid."""
         if not token:
             return False

@@ -13,17 +13,12 @@ import zlib
 from collections.abc import AsyncIterator, Callable
 from typing import Final
 
-from aiohttp import web
-
 from kvstore.base.memory import CLIENT, MEMORY, SMALL_BYTES, Reservation
 from kvstore.base.network.read_timeout import READ_TIMEOUT_S, read_timeout_s
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.http.headers import header_list
-from kvstore.frontends.http.messages import BadRequestError
-
-_BODY: Final = web.RequestKey("body", bytes)
-_CONSUMED: Final = web.RequestKey("body_consumed", bool)
-"""Set once reading has begun. After an error, only an unknown remainder of the body is left."""
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.request_line import BadRequestError
 
 PARSE_INLINE_BYTES: Final = 32 * 1024
 """Larger bodies are parsed in a thread, because they may contain very many small values."""
@@ -68,7 +63,7 @@ def allow_anonymous() -> None:
     """A no-op authentication check, for endpoints that accept anonymous bodies."""
 
 
-async def discard_body(request: web.Request, timeout_s: float) -> bool:
+async def discard_body(request: Request, timeout_s: float) -> bool:
     """Discards the rest of a body. Returns whether it ended in time."""
     try:
         async with asyncio.timeout(timeout_s):
@@ -79,20 +74,7 @@ async def discard_body(request: web.Request, timeout_s: float) -> bool:
     return True
 
 
-def is_buffered(request: web.Request, max_bytes: int) -> bool:
-    """Returns whether the body is uncompressed, has at most `max_bytes` and has been received."""
-    length = request.content_length
-    is_small = length is not None and length <= max_bytes
-    return is_small and "Content-Encoding" not in request.headers and request.content.is_eof()
-
-
-def take_buffered(request: web.Request, max_bytes: int) -> bytes | None:
-    """Consumes and returns the body if it `is_buffered`, and otherwise returns None. Unlike after
-    `read_body`, the request cannot be handled again."""
-    return request.content.read_nowait() if is_buffered(request, max_bytes) else None
-
-
-async def body_chunks(request: web.Request) -> AsyncIterator[bytes]:
+async def body_chunks(request: Request) -> AsyncIterator[bytes]:
     """Yields the body in chunks as it is received, decompressing it if necessary."""
     content = request.content
     encoding = header_list(request.headers, "Content-Encoding")
@@ -121,34 +103,32 @@ async def body_chunks(request: web.Request) -> AsyncIterator[bytes]:
         raise _TRUNCATED from None
 
 
-async def read_body(
-    request: web.Request, max_bytes: int, authenticate: Callable[[], None]
-) -> bytes:
+async def read_body(request: Request, max_bytes: int, authenticate: Callable[[], None]) -> bytes:
     """Returns the complete body. Raises EtcdError, or BodyTooLargeError if it exceeds `max_bytes`
     bytes.
 
     `authenticate` must raise if the client is not authenticated. It is called before a large body
     is read. The body stays with the request, which may be handled again after a denial.
     """
-    if _BODY in request:
-        return request[_BODY]
-    if _CONSUMED in request:
-        raise _DISCARDED
-    request[_BODY] = await _receive_body(request, max_bytes, authenticate)
-    return request[_BODY]
+    body = request.body
+    if body is None:
+        body = request.buffered_body(min(max_bytes, SMALL_BYTES))
+    if body is None:
+        if request.is_body_consumed:
+            raise _DISCARDED
+        body = request.body = await _receive_body(request, max_bytes, authenticate)
+    return body
 
 
 async def _receive_body(
-    request: web.Request, max_bytes: int, authenticate: Callable[[], None]
+    request: Request, max_bytes: int, authenticate: Callable[[], None]
 ) -> bytes:
     length = request.content_length or 0
     if length > SMALL_BYTES:
         authenticate()
     if length > max_bytes:
         raise BodyTooLargeError(length, max_bytes)
-    request[_CONSUMED] = True
-    if is_buffered(request, SMALL_BYTES):
-        return request.content.read_nowait()
+    request.is_body_consumed = True
     reservation = Reservation(MEMORY.requests, CLIENT.get())
     parts: list[bytes] = []
     size = 0

@@ -19,8 +19,8 @@ from kvstore.base.memory import MEMORY
 from kvstore.base.metrics import Metrics, by_label
 from kvstore.base.network.listeners import connection_counts
 from kvstore.errors import DISK_STALLED
-from kvstore.frontends.http.fast_path import served_by_port
 from kvstore.frontends.http.flow_control import RESPONSE_BUDGET
+from kvstore.frontends.http.site import served_by_port
 from kvstore.pb.names import alarm_name
 from kvstore.store.member.member import Member
 from kvstore.store.member.results import MemberStatus
@@ -299,7 +299,7 @@ class AccountCollector(Collector):
 
 
 class PortsCollector(Collector):
-    """Exports client connections and fast path responses by listener type, and unsent responses."""
+    """Exports client connections and shared responses by listener type, and unsent responses."""
 
     def collect(self) -> Iterator[Metric]:
         yield by_label(
@@ -319,7 +319,7 @@ class PortsCollector(Collector):
         yield by_label(
             CounterMetricFamily,
             "kvstore_http_fast_path_responses",
-            "HTTP responses sent from a recording instead of by a handler, by listener type.",
+            "HTTP responses sent without running a handler, by listener type.",
             "port",
             dict(sorted(served_by_port().items())),
         )

@@ -1,9 +1,8 @@
 """The HTTP/1 protocol of all listeners.
 
-A connection serves one request at a time. It responds from the cache (`fast_path`), or runs the
-application's handler in a new task, which is canceled if the client disconnects. Further input
-waits unparsed, and is charged to the request budget. A WebSocket handshake passes the connection to
-aiohttp.
+A connection serves one request at a time. It responds from the cache, parks the request in the
+`WaitTable`, or runs the application's handler, which is canceled if the client disconnects. Further
+input waits unparsed, and is charged to the request budget.
 """
 
 from __future__ import annotations
@@ -11,25 +10,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import Callable
 from contextvars import Context
-from functools import partial
 from time import monotonic
-from typing import Any, Final, NamedTuple, cast
-
-from aiohttp import HttpVersion10, HttpVersion11, web
+from typing import Any, Final, cast
 
 from kvstore.base.memory import MEMORY, Reservation
 from kvstore.base.network.read_timeout import READ_TIMEOUT_S, read_timeout_s
 from kvstore.errors import EtcdError, detach
 from kvstore.frontends.http.bodies import discard_body
-from kvstore.frontends.http.fast_path import Exchange
+from kvstore.frontends.http.cached_responses import EncodedResponse
 from kvstore.frontends.http.flow_control import Buffer, FlowControl
-from kvstore.frontends.http.half_close import ACQUIRES, Phase, serve_half_closed
+from kvstore.frontends.http.half_close import Phase, serve_half_closed
+from kvstore.frontends.http.handler_batch import HandlerBatch
 from kvstore.frontends.http.http1 import (
     CHUNKED,
     HEAD_BYTES_MAX,
     HEAD_END,
+    LAST_CHUNK,
     Http1Body,
     Http1Channel,
     Http1Writer,
@@ -40,95 +37,96 @@ from kvstore.frontends.http.http1 import (
     send_error,
     validate,
 )
-from kvstore.frontends.http.messages import LINE_BYTES_MAX, BadRequestError, Request
-from kvstore.frontends.http.replays import Replay, ReplayKey
-from kvstore.frontends.http.shared_waits import ParkedQuery, WaitGroup
-from kvstore.frontends.http.site import Site
+from kvstore.frontends.http.request import CacheKey, Request
+from kvstore.frontends.http.request_line import LINE_BYTES_MAX, BadRequestError, RequestLine
+from kvstore.frontends.http.response import ReadBarrier, Response
+from kvstore.frontends.http.site import Site, current_user
+from kvstore.frontends.http.wait import Wait
+from kvstore.frontends.http.wait_table import ParkedQuery, WaitGroup
 
 _LOG = logging.getLogger(__name__)
 
 PIPELINED_MAX: Final = 16
 """Responses written per event loop iteration, so that one client cannot block the others."""
+LINGER_S: Final = 2.0
+"""Time for which a request body is still drained after an early response, so that the client can
+read it."""
+_KEPT_LINE_BYTES_MAX: Final = 256
+"""A longer request line is not kept in parsed form for the next request."""
 _NO_HEADERS: Final = RequestHead(b"")
-_CHUNKED_LINE: Final = b"\r\nTransfer-Encoding: chunked"
 _EMPTY_LINE: Final = re.compile(rb"\n\r?\n")
-
-
-class Http1Context(NamedTuple):
-    """What the HTTP/1 connections of one server share, in addition to its `Site`."""
-
-    websocket_protocol: Callable[[], asyncio.Protocol]
-    idle_s: float
-    linger_s: float
-    unflushed: list[HttpConnection]
-
-
-def _flush_all(connections: list[HttpConnection]) -> None:
-    batch, connections[:] = list(connections), []
-    for each in batch:
-        each.flush()
 
 
 class HttpConnection(asyncio.Protocol):
     """One client's connection."""
 
-    def __init__(self, site: Site, context: Http1Context) -> None:
+    def __init__(self, site: Site, batch: HandlerBatch, idle_s: float) -> None:
         self._site = site
-        self._context = context
-        self._fast = site.fast
+        self._batch = batch
+        self._idle_s = idle_s
         self._loop = asyncio.get_running_loop()
         self._line, self._head = b"", _NO_HEADERS
+        self._parsed_line: RequestLine | None = None
         self._scanned = 0
         """The bytes of an incomplete head that have been searched for its end."""
         self._head_bytes = 0
         """The memory of the current head, if it is too large to be kept for the next request."""
         self._reservation = Reservation(MEMORY.requests)
         self._request: Request | None = None
+        """Set while its handler is scheduled or runs."""
         self.task: asyncio.Task[None] | None = None
+        """Set once that handler has had to wait."""
+        self._followers: WaitGroup | None = None
+        """The parked queries that wait for that handler's response."""
         self._parked: ParkedQuery | None = None
-        """Set while the request waits without a task."""
+        """Set while the request waits without a handler."""
         self._half_closed: asyncio.Task[None] | None = None
-        self._websocket: Any = None
-        """A `LimitedRequestHandler`, after a WebSocket handshake."""
         self._closed = False
         self._response: tuple[bytes, bytes | bytearray] | None = None
-        """Not sent yet. Handlers are faster if no system call comes between them."""
+        """The head and the body that the next `flush` sends."""
 
     # ---- events --------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("FlowControl", transport)
-        self._channel = Http1Channel(self._transport)
+        self._channel = Http1Channel(self._transport, self._site.port)
+        self._writer = Http1Writer(self._channel)
         self._body = Http1Body(self._channel, 0)
         """The body of the latest request."""
         self._reservation.client = self._channel.client
         self._site.connections.add(self)
         self._idle_since = self._loop.time()
-        self._timer = self._loop.call_later(self._context.idle_s, self._close_if_idle)
+        self._timer = self._loop.call_later(self._idle_s, self._close_if_idle)
 
     def connection_lost(self, exc: Any) -> None:
         self._closed = self._channel.ended = True
         self._site.connections.discard(self)
         self._reservation.release()
-        self._unpark()
+        if self._parked is not None:
+            self._site.waits.leave(self._parked)
+            self._parked = None
         self._end_request()
         for each in (self._timer, self.task, self._half_closed):
             if each is not None:
                 each.cancel()
         self.task = self._half_closed = None
-        if self._websocket is not None:
-            self._websocket.connection_lost(exc)
+        websocket, self._channel.websocket = self._channel.websocket, None
+        if websocket is not None:
+            websocket.connection_lost(exc)
 
     def data_received(self, data: Buffer) -> None:
-        if self._websocket is not None and self._websocket.is_upgraded:
-            self._websocket.data_received(bytes(data))
-        elif self._websocket is not None:
+        channel = self._channel
+        if channel.websocket is not None and channel.websocket.is_upgraded:
+            channel.websocket.data_received(bytes(data))
+        elif self._head.is_websocket:
             self._transport.abort()  # until the upgrade, aiohttp would buffer input without a limit
-        elif not (self._closed or self._channel.ended):
-            self._channel.feed(data)
+        elif not (self._closed or channel.ended):
+            channel.feed(data)
             self._serve_input()
 
     def eof_received(self) -> bool:
+        if self._head.is_websocket:
+            return False
         self._channel.ended = True
         self._channel.feed(b"")
         self._serve_input()
@@ -139,13 +137,13 @@ class HttpConnection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._channel.pause_writing()
-        if self._websocket is not None:
-            self._websocket.pause_writing()
+        if self._channel.websocket is not None:
+            self._channel.websocket.pause_writing()
 
     def resume_writing(self) -> None:
         self._channel.resume_writing()
-        if self._websocket is not None:
-            self._websocket.resume_writing()
+        if self._channel.websocket is not None:
+            self._channel.websocket.resume_writing()
         self._idle_since = self._loop.time()
         self._loop.call_soon(self._serve_input)
 
@@ -161,12 +159,17 @@ class HttpConnection(asyncio.Protocol):
         self._closed = True
         self._transport.close()
 
+    def _is_busy(self) -> bool:
+        """Returns whether a request is in progress, or the client has yet to read its response."""
+        has_request = self._request is not None or self._parked is not None
+        return has_request or self._channel.writable is not None
+
     def _close_if_idle(self) -> None:
         """Enforces the idle timeout or, once a head has begun, the time limit for receiving it."""
         self._timer.cancel()
-        if self.task or self._parked or self._channel.writable:
+        if self._is_busy():
             self._idle_since = self._loop.time()
-        timeout_s = read_timeout_s(self._scanned) if self._scanned else self._context.idle_s
+        timeout_s = read_timeout_s(self._scanned) if self._scanned else self._idle_s
         if (deadline := self._idle_since + timeout_s) > self._loop.time():
             self._timer = self._loop.call_at(deadline, self._close_if_idle)
             return
@@ -180,6 +183,8 @@ class HttpConnection(asyncio.Protocol):
 
         The body of a write is charged when it is read.
         """
+        if not (self._channel.input or self._head_bytes or self._reservation.size_bytes):
+            return False
         request = self._request
         is_body = request is not None and request.method != "GET" and self._body.is_unread
         size = self._head_bytes + (0 if is_body else len(self._channel.input))
@@ -202,32 +207,40 @@ class HttpConnection(asyncio.Protocol):
     def _phase(self) -> Phase:
         if self._request is None or self._request.is_responding:
             return Phase.WAITING if self._parked else Phase.RESPONDING
-        return Phase.ACQUIRING if ACQUIRES in self._request else Phase.WAITING
+        return Phase.ACQUIRING if self._request.acquires_lock else Phase.WAITING
 
     # ---- requests ------------------------------------------------------------------------
 
     def _serve_input(self) -> None:
         """Serves the requests that have been received, until one has to wait."""
         channel = self._channel
-        if channel.input:
+        if self._response is not None and channel.input:
             self.flush()
         for _ in range(PIPELINED_MAX):
-            if self.task or self._parked or self._closed or channel.writable:
+            if self._closed or self._is_busy():
                 self._limit_waiting_input()
                 return
             try:
-                has_head = not self._fast.closed and self._read_head()
+                has_head = not self._site.closed and self._read_head()
                 if self._exceeds_budget() and (self._head_bytes or not has_head):
                     raise BadRequestError("too many requests are being received; retry later", 429)
                 if not has_head:
-                    if channel.ended or self._fast.closed:
+                    if channel.ended or self._site.closed:
                         self.close()
                     return
                 self._serve()
+                if not (channel.input or channel.ended or self._head_bytes):
+                    return
             except BadRequestError as error:
                 send_error(self._transport, error)
                 self.close()
         self._loop.call_soon(self._serve_input)
+
+    def _serve_next(self) -> None:
+        """Calls `_serve_input` after a request, unless that would find nothing to do."""
+        channel = self._channel
+        if channel.input or channel.ended or self._reservation.size_bytes or self._site.closed:
+            self._serve_input()
 
     def _read_head(self) -> bool:
         """Takes a request line and its headers from the input, if they are complete."""
@@ -251,8 +264,10 @@ class HttpConnection(asyncio.Protocol):
             return False
         self._scanned = 0
         head = self._channel.take(found.end())
-        self._line = head[: head.find(b"\n")].removesuffix(b"\r")
-        raw = head[len(self._line) : found.start()].removesuffix(b"\r")
+        line = head[: head.find(b"\n")].removesuffix(b"\r")
+        if line != self._line:
+            self._line, self._parsed_line = line, None
+        raw = head[len(line) : found.start()].removesuffix(b"\r")
         if raw != self._head.raw:
             self._head = parse_head(raw)
         if len(raw) > LINE_BYTES_MAX:
@@ -261,93 +276,130 @@ class HttpConnection(asyncio.Protocol):
 
     def _serve(self) -> None:
         """Responds to the current request from the cache, parks it, or starts its handler."""
-        fast, line, size = self._fast, self._line, self._head.body_bytes
-        if not (self._head.key and line.endswith(b"1") and size <= len(self._channel.input)):
-            self._start(None)
-            return
-        key = self._key()
-        if fast.sample is not None and (trace := fast.sample(self._head.headers)) is not None:
-            self._start(Exchange(key, trace))
-        elif (replay := fast.replays.find(key)) is not None:
-            if replay.callback is not None:
-                query = self._parked = ParkedQuery(self)
-                fast.waits.in_callbacks[query] = replay
-                done = partial(fast.waits.finish_callback, query)
-                query.cancel = replay.callback(
-                    bytes(self._channel.input[:size]), self._channel.client, done
-                )
-            elif replay.barrier is None or not replay.needs_barrier():
-                self._replay(replay, replay.head, replay.body)
-            else:
-                self._parked = ParkedQuery(self)
-                fast.waits.park_behind(replay.barrier, self._parked)
-        elif size or not line.startswith(b"GET /"):
-            self._start(Exchange(key) if fast.sample or fast.replays.admits(key) else None)
-        elif (group := fast.waits.groups.get(key)) is not None and group.admits():
-            self._parked = ParkedQuery(self)
-            group.park(self._parked)
-        elif fast.sample is None and b"index=" not in line and not fast.replays.admits(key):
-            self._start(None)
-        else:
-            self._start(exchange := Exchange(key))
-            if group is None and self.task is not None and b"index=" in line:
-                exchange.group = fast.waits.open(key)
+        sample = self._site.sample
+        trace = None if sample is None else sample(self._head.headers)
+        key = self._cache_key() if trace is None else None
+        if key is None or not self._serve_shared(key, None):
+            request = self._new_request(key)
+            request.trace = trace
+            self._start(request)
 
-    def _key(self) -> ReplayKey:
-        return self._line + self._head.key, self._channel.secure, self._channel.user
+    def _cache_key(self) -> CacheKey | None:
+        """Returns the key of the current request, or None if its response cannot be shared."""
+        line, channel = self._line, self._channel
+        if self._head.key and line.startswith(b"GET ") and line.endswith(b"1"):
+            return line + self._head.key, channel.secure, channel.user
+        return None
 
-    def _replay(self, replay: Replay, head: bytes, body: bytes | bytearray) -> None:
+    def _serve_shared(self, key: CacheKey, resumed: ParkedQuery | None) -> bool:
+        """Serves the current request with a cached response, or adds it to the wait of equivalent
+        ones. Returns False if it needs its handler. `resumed` is set if it has passed a barrier."""
+        if (cached := self._site.responses.find(key)) is not None:
+            barrier = None if cached.dependencies is None else cached.dependencies.barrier
+            if resumed is not None or not self._park_behind(barrier):
+                self._send_shared(cached, resumed)
+            return True
+        return self._join_wait(key, resumed)
+
+    def _join_wait(self, key: CacheKey, resumed: ParkedQuery | None) -> bool:
+        """Adds the current request to the wait of equivalent ones. Returns False if none waits."""
+        group = self._site.waits.find(key)
+        if group is None or group.wait is None:
+            return False
+        if resumed is not None or not self._park_behind(group.wait.barrier):
+            self._parked = ParkedQuery(self, None)
+            self._site.waits.join(group, self._parked)
+        return True
+
+    def _park_behind(self, barrier: ReadBarrier | None) -> bool:
+        """Parks the current request if it must pass a barrier, and returns whether it has."""
+        if barrier is None or not barrier.is_needed():
+            return False
+        self._parked = ParkedQuery(self, None)
+        self._site.waits.park_behind(barrier, self._parked)
+        return True
+
+    def _send_shared(self, response: EncodedResponse, resumed: ParkedQuery | None) -> None:
+        site = self._site
+        if resumed is not None and response.user is not None:
+            took_s = monotonic() - resumed.started_at
+            if took_s > site.slow_requests.threshold_s:
+                site.log_slow(self._new_request(None), took_s, response.user, len(response.body))
         if not self._transport.is_closing():
-            replay.used = True
-            send(self._transport, head, body)
-            self._fast.served += 1
+            send(self._transport, response.head, response.body)
+            site.served += 1
             self._idle_since = self._loop.time()
 
-    def _new_request(self) -> Request:
-        """Starts the request whose head was read last. Raises `BadRequestError`."""
-        channel, head = self._channel, self._head
-        method, target, is_old = parse_line(self._line)
-        if not is_old and "Host" not in head.headers:
-            raise BadRequestError("the Host header is missing")
-        self._body = Http1Body(channel, head.body_bytes)
-        return Request(
-            self._site.app,
-            channel,
-            method,
-            target,
-            HttpVersion10 if is_old else HttpVersion11,
-            head.headers,
-            None if head.body_bytes == CHUNKED else head.body_bytes,
-            self._body,
-            Http1Writer(channel, head, method, is_old),
-        )
+    def resume(self, query: ParkedQuery, response: EncodedResponse | None) -> None:
+        """Serves a query that has stopped waiting, with its group's response if there is one."""
+        self._parked = None
+        # The response need not be current, because it is newer than the query.
+        if response is not None and response.is_authorized():
+            self._send_shared(response, query)
+        else:
+            key = self._cache_key()
+            if not (query.has_passed_barrier and key and self._serve_shared(key, query)):
+                request = query.request or self._new_request(key)
+                query.report_to(request)
+                self._followers = query.followers
+                self._start(request)
+        self._serve_next()
 
-    def _start(self, exchange: Exchange | None) -> None:
-        request = self._new_request()
-        if self._head.is_websocket:
-            self._closed, self._websocket = True, self._context.websocket_protocol()
-            self._timer.cancel()
-            self._site.connections.discard(self)
-            Context().run(self._websocket.connection_made, self._transport)
-            rest = self._channel.take(len(self._channel.input))
-            line = f"{request.method} {request.raw_path} ".encode() + self._line[-8:]
-            self._websocket.data_received(line + self._head.raw + HEAD_END + rest)
+    # ---- handlers ------------------------------------------------------------------------
+
+    def _new_request(self, key: CacheKey | None) -> Request:
+        """Returns the request whose head was read last. Raises `BadRequestError`."""
+        channel, head = self._channel, self._head
+        line = self._parsed_line or parse_line(self._line)
+        if len(self._line) <= _KEPT_LINE_BYTES_MAX:
+            self._parsed_line = line
+        if not line.is_http10 and "Host" not in head.headers:
+            raise BadRequestError("the Host header is missing")
+        if head.body_bytes:  # otherwise the previous body serves, which has been read to its end
+            self._body = Http1Body(channel, head.body_bytes)
+        self._writer.reset(line, head)
+        length = None if head.body_bytes == CHUNKED else head.body_bytes
+        request = Request(
+            channel, line, head.headers, head.parsed, length, self._body, self._writer
+        )
+        if key is not None:
+            request.cache_key = key
+            request.is_repeated = self._site.responses.admits(key)
+        return request
+
+    def _start(self, request: Request) -> None:
+        self._request = request
+        self._batch.start_soon(self)
+
+    def run_handler(self) -> None:
+        """Runs the handler of the current request until it returns or first waits."""
+        request = self._request
+        if request is None:  # the client has disconnected
             return
-        self._request, request.exchange = request, exchange
-        # The current context may be that of another request, with its principal.
-        self.task = self._loop.create_task(self._run(request), context=Context())
+        key, is_new = request.cache_key, not request.started_at
+        if key is not None and is_new and self._join_wait(key, None):
+            self._request = None  # an earlier request of this batch has started the wait
+            return
+        # A new context, because the current one may be that of another request, with its principal.
+        work = self._run(request)
+        task = asyncio.Task(work, loop=self._loop, context=Context(), eager_start=True)
+        if not task.done():
+            self.task = task
 
     async def _run(self, request: Request) -> None:
-        """Runs the handler, sends its response, and continues with the next request."""
+        """Runs the handler, parks the request or sends its response, and continues with the next
+        request."""
         is_reusable = False
         try:
-            response = await self._site.respond(request)
-            if response is None:
-                return
-            is_reusable = self._finish(request, response)
-            if self._body.is_unread:
-                public = cast("web.Request", request)
-                is_reusable &= await discard_body(public, self._context.linger_s)
+            result = await self._site.respond(request)
+            if isinstance(result, Wait):
+                if self._request is request:  # otherwise the client has disconnected
+                    self._parked = self._site.waits.park(self, request, result)
+                    is_reusable = True
+            elif result is not None:
+                is_reusable = self._finish(request, result)
+                if self._body.is_unread:
+                    is_reusable &= await discard_body(request, LINGER_S)
         except asyncio.CancelledError:
             # A canceled task keeps its traceback, in which `asyncio.timeout` refers to the task.
             is_reusable = False
@@ -358,84 +410,46 @@ class HttpConnection(asyncio.Protocol):
             self.task, self._idle_since = None, self._loop.time()
             if not is_reusable:
                 self.close()
-        self._serve_input()
+        self._serve_next()
 
-    def _finish(self, request: Request, response: web.StreamResponse) -> bool:
+    def _finish(self, request: Request, response: Response) -> bool:
         """Sends the response, or its end. Returns whether another one can follow."""
         if self._transport.is_closing():
             return False
-        writer = cast("Http1Writer", request.writer)
+        writer = self._writer
         if request.is_responding:
             if writer.unsent == CHUNKED:
-                self._transport.write(b"0\r\n\r\n")
-                if request.exchange is not None and request.exchange.callback is not None:
-                    self._fast.record(request.exchange, writer.head, b"", len(self._head.raw))
+                self._transport.write(LAST_CHUNK)
             return writer.keep_alive and writer.unsent in (0, CHUNKED)
-        writer.keep_alive &= not self._fast.closed
-        body = getattr(response, "body", None) or b""
-        head = writer.encode_head(response, len(body))
+        writer.keep_alive &= not self._site.closed
+        head = writer.encode_head(response, None if response.is_chunked else len(response.body))
+        body = writer.encode_body(response.body)
         request.is_responding = True
-        self._response = head, body if writer.unsent else b""
-        if not self._context.unflushed:
-            self._loop.call_soon(_flush_all, self._context.unflushed)
-        self._context.unflushed.append(self)
-        if request.exchange is not None:
-            is_plain = response.status in (200, 404) and "Set-Cookie" not in response.headers
-            self._fast.record(
-                request.exchange, head if is_plain else b"", body, len(self._head.raw)
-            )
+        self._response = head, body
+        self._batch.flush_soon(self)
+        if writer.keep_alive and (response.dependencies is not None or self._followers is not None):
+            self._share(request, response, head, body)
         return writer.keep_alive
 
-    def _end_request(self) -> None:
-        request, self._request = self._request, None
-        if request is not None and request.exchange and (group := request.exchange.group):
-            request.exchange.group = None
-            group.carrier_lost()
-
-    # ---- parked queries ------------------------------------------------------------------
-
-    def resume(self, query: ParkedQuery, replay: Replay | None) -> None:
-        """Serves a query that has stopped waiting, with the carrier's response if there is one."""
-        if query is not self._parked:
-            return
-        if replay is None:
-            replay = self._fast.replays.find(self._key())
-        elif not replay.is_authorized():  # it need not be current: it is newer than the query
-            replay = None
-        if replay is None or (not query.has_passed_barrier and replay.needs_barrier()):
-            self.hand_over(query, None)
-        elif replay.callback is None:
-            self._respond_to_parked(query, replay, replay.head, replay.body)
-        elif query.render is None or not (body := query.render()):
-            self._fast.replays.drop(self._key())  # so that requests like this one wait only once
-            self.hand_over(query, None)
-        elif _CHUNKED_LINE in replay.head:
-            chunks = b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body)
-            self._respond_to_parked(query, replay, replay.head, chunks)
-        else:
-            head = b"%b\r\nContent-Length: %d" % (replay.head, len(body))
-            self._respond_to_parked(query, replay, head, body)
-
-    def _respond_to_parked(
-        self, query: ParkedQuery, replay: Replay, head: bytes, body: bytes | bytearray
+    def _share(
+        self, request: Request, response: Response, head: bytes, body: bytes | bytearray
     ) -> None:
-        took_s = monotonic() - query.started_at
-        if replay.user is not None and took_s > self._site.slow_requests.threshold_s:
-            self._site.log_slow(self._new_request(), took_s, replay.user, len(body))
-        self._unpark()
-        self._channel.take(self._head.body_bytes)
-        self._replay(replay, head, body)
-        self._serve_input()
+        """Passes a response to the request's followers or to the cache, if others may get it."""
+        key, is_authorized = request.cache_key, request.is_authorized
+        if key is None or is_authorized is None:
+            return
+        if response.status not in (200, 404) or "\r\nSet-Cookie:" in response.lines:
+            return
+        user = current_user() if request.is_timed else None
+        encoded = EncodedResponse(head, body, is_authorized, response.dependencies, user)
+        followers, self._followers = self._followers, None
+        if followers is not None:
+            self._site.waits.release(followers, encoded)
+        elif request.is_repeated and request.wait_end is None:  # after a wait, the index changes
+            self._site.responses.put(key, encoded, len(self._line), len(self._head.raw))
 
-    def hand_over(self, query: ParkedQuery, group: WaitGroup | None) -> None:
-        """Starts the handler of a parked query, optionally as the carrier of a group."""
-        exchange = Exchange(self._key())
-        exchange.deadline, exchange.group, exchange.failure = query.deadline, group, query.failure
-        exchange.started_at = query.started_at
-        self._unpark()  # only now, because a canceled callback fails
-        self._start(exchange)
-
-    def _unpark(self) -> None:
-        if self._parked is not None:
-            self._parked.leave()
-            self._parked = None
+    def _end_request(self) -> None:
+        self._request = None
+        followers, self._followers = self._followers, None
+        if followers is not None:
+            self._site.waits.release(followers, None)

@@ -2,45 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import json
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from http import HTTPStatus
 
-from aiohttp import web
-from aiohttp.typedefs import Handler, Middleware
-
-from kvstore.base.network.origins import Denial, OriginPolicy
-from kvstore.frontends.http.api_base import plain_text
+from kvstore.base.network.origins import Denial, OriginPolicy, is_cross_origin
+from kvstore.frontends.http.api_base import json_response, plain_text
+from kvstore.frontends.http.application import Handler, Middleware
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response
+from kvstore.frontends.http.wait import Wait
 
 
 def origin_check(
     policy: OriginPolicy, requires_login: Callable[[], bool] | None = None
 ) -> Middleware:
     """Returns the middleware. `requires_login()` is whether all stored data needs a credential."""
+    is_always_allowed = partial(_is_always_allowed, policy)
 
-    # This is no coroutine, which would cost 1 KB per blocked request.
-    @web.middleware
-    def check(request: web.Request, handler: Handler) -> Awaitable[web.StreamResponse]:
-        method, headers, denial = request.method, request.headers, None
-        if not request.secure:  # a page that uses DNS rebinding has no certificate for its name
-            denial = policy.host_denial(
-                method,
-                headers,
-                lambda: _local_address(request),
-                requires_login=requires_login is not None and requires_login(),
-            )
-        denial = denial or policy.origin_denial(method, headers)
-        return handler(request) if denial is None else _reject(denial)
+    def wrap(handler: Handler) -> Handler:
+        def check(request: Request) -> Awaitable[Response | Wait]:
+            if request.parse_headers(is_always_allowed):
+                return handler(request)
+            denial = _denial(policy, request, requires_login is not None and requires_login())
+            return handler(request) if denial is None else _reject(denial)
 
-    return check
+        return check
+
+    return wrap
 
 
-def _local_address(request: web.Request) -> str:
-    address = None if request.transport is None else request.transport.get_extra_info("sockname")
+def _is_always_allowed(policy: OriginPolicy, headers: Mapping[str, str]) -> bool:
+    """Returns whether headers pass even where the policy is strictest: for a plaintext read on
+    loopback that needs no login."""
+    denial = policy.host_denial("GET", headers, lambda: "127.0.0.1", requires_login=False)
+    return denial is None and not is_cross_origin(headers)
+
+
+def _denial(policy: OriginPolicy, request: Request, requires_login: bool) -> Denial | None:
+    method, headers, denial = request.method, request.headers, None
+    if not request.channel.secure:  # a page that uses DNS rebinding has no certificate for its name
+        local_address = partial(_local_address, request)
+        denial = policy.host_denial(method, headers, local_address, requires_login=requires_login)
+    return denial or policy.origin_denial(method, headers)
+
+
+def _local_address(request: Request) -> str:
+    address = request.channel.transport.get_extra_info("sockname")
     return str(address[0]) if isinstance(address, tuple) else ""
 
 
-async def _reject(denial: Denial) -> web.Response:
+async def _reject(denial: Denial) -> Response:
     if denial.status is HTTPStatus.MISDIRECTED_REQUEST:  # a browser displays this as the page
         return plain_text(denial.status, f"{denial.reason}. {denial.remedy}\n")
     error = {"error": "forbidden", "message": denial.reason, "do": denial.remedy}
-    return web.json_response(error, status=denial.status)
+    return json_response(json.dumps(error), denial.status)

@@ -10,11 +10,12 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-from aiohttp import web
 from prometheus_client import Metric
 from prometheus_client.samples import Sample
 
 from kvstore.frontends.http.headers import header_list, quality_of
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response
 
 TEXT: Final = "text/plain; version=0.0.4; charset=utf-8"
 OPENMETRICS: Final = "application/openmetrics-text; version=1.0.0; charset=utf-8"
@@ -36,11 +37,11 @@ class Exposition:
     def __init__(self) -> None:
         self._prefixes: dict[tuple[str, ...], str] = {}
 
-    def respond(self, request: web.Request, families: Iterable[Metric]) -> web.Response:
+    def respond(self, request: Request, families: Iterable[Metric]) -> Response:
         """Returns the metric families in the format that the scraper prefers."""
         content_type = negotiate_type(header_list(request.headers, "Accept"))
         headers = {"Content-Type": content_type, "Vary": "Accept"}
-        return web.Response(body=self.write(families, content_type), headers=headers)
+        return Response(body=self.write(families, content_type), headers=headers)
 
     def write(self, families: Iterable[Metric], content_type: str) -> bytes:
         """Renders all metric families in the format of `content_type`."""

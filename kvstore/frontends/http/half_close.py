@@ -14,14 +14,10 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final
 
-from aiohttp import web
-
 from kvstore.base.backoff import Backoff
 from kvstore.frontends.http.flow_control import FlowControl
+from kvstore.frontends.http.request import Request
 
-ACQUIRES: Final = web.RequestKey("acquires", bool)
-"""Marks a request that waits for a lock, which a disconnected client must not get. It is probed
-without delay."""
 GRACE_S: Final = 0.5
 """How long a response may take before the first probe, and how long a stream may be silent."""
 PROBE_BACKOFF: Final = 4
@@ -37,18 +33,18 @@ class Phase(Enum):
     WAITING = auto()
     """No byte of the response has been written."""
     ACQUIRING = auto()
-    """The same, but the request is marked with `ACQUIRES`."""
+    """The same, but the request waits for a lock, and so is probed without delay."""
     RESPONDING = auto()
 
 
-async def rule_out_disconnect(request: web.Request) -> None:
+async def rule_out_disconnect(request: Request) -> None:
     """Marks a lock request, and gives the probe time to cancel it if its input has already ended.
 
     Otherwise a client that gave up on a stalled member would get a lock that is free.
     """
-    request[ACQUIRES] = True
+    request.acquires_lock = True
     await asyncio.sleep(0)  # the end of the input is read one iteration after the request
-    if isinstance(request.transport, FlowControl) and request.transport.has_eof:
+    if request.channel.transport.has_eof:
         await asyncio.sleep(GRACE_S)
 
 

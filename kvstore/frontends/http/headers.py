@@ -7,8 +7,9 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import Final
 
-from aiohttp import web
 from multidict import MultiMapping
+
+from kvstore.frontends.http.request import Request
 
 _LIST_CHARS_MAX: Final = 4096
 """The rest of a longer list in a header is ignored."""
@@ -25,7 +26,7 @@ def parse_unsigned(text: str, *, digits: int = 19) -> int | None:
     return int(text) if text.isascii() and text.isdigit() and len(text) <= digits else None
 
 
-def content_type(request: web.Request) -> str:
+def content_type(request: Request) -> str:
     """Returns the body's media type in lower case and without parameters, or "" if there is
     none."""
     return request.headers.get("Content-Type", "").partition(";")[0].strip().lower()
@@ -36,7 +37,7 @@ def is_json(kind: str) -> bool:
     return kind == "application/json" or kind.endswith("+json")
 
 
-def accepts_gzip(request: web.Request) -> bool:
+def accepts_gzip(request: Request) -> bool:
     """Returns whether the client accepts gzip responses, and does not prefer uncompressed ones."""
     return _lists_gzip(header_list(request.headers, "Accept-Encoding"))
 

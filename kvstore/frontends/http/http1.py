@@ -9,32 +9,34 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, Final
 
-from aiohttp import web
 from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 from multidict import CIMultiDict
 
 from kvstore.base.bounded_cache import BoundedCache
+from kvstore.frontends.http.channel import Channel
 from kvstore.frontends.http.flow_control import SMALL_BYTES, Buffer, FlowControl
 from kvstore.frontends.http.headers import header_list
-from kvstore.frontends.http.messages import (
+from kvstore.frontends.http.request_line import (
     HEADERS_MAX,
     LINE_BYTES_MAX,
     METHOD_SYNTAX,
     TARGET_SYNTAX,
-    WITHOUT_BODY,
     BadRequestError,
-    Channel,
+    RequestLine,
+)
+from kvstore.frontends.http.response import (
+    WITHOUT_BODY,
+    Response,
     current_second,
-    head_of,
-    header_line,
     http_date,
-    quote_target,
+    reason_of,
 )
 
 HEAD_BYTES_MAX: Final = 256 * 1024
 """Maximum size of a request line with its headers."""
 HEAD_END: Final = b"\r\n\r\n"
 CHUNKED: Final = -1
+LAST_CHUNK: Final = b"0\r\n\r\n"
 
 _LINE: Final = re.compile(rf"({METHOD_SYNTAX}) +{TARGET_SYNTAX} +HTTP/([0-9])\.([0-9])")
 _LINE_START: Final = re.compile(rf"{METHOD_SYNTAX}(?: |\Z)".encode())
@@ -50,7 +52,6 @@ _PER_REQUEST: Final = re.compile(
 )
 """Headers that differ in every request of a client or proxy, and that no handler reads."""
 _CACHED_HEAD_BYTES_MAX: Final = 512
-_CALLBACK_BODY_BYTES_MAX: Final = 4 * 1024
 _LOGIN: Final = re.compile(rb"authorization:|cookie:|sec-websocket-protocol:", re.IGNORECASE)
 _SALT: Final = secrets.token_bytes(16)
 _CHUNK_SIZE: Final = re.compile(rb"0*([0-9a-fA-F]{1,15})[ \t]*(?:;[\t -~\x80-\xff]*)?")
@@ -66,15 +67,15 @@ def validate(start: bytes) -> None:
         parse_line(line)
 
 
-def parse_line(line: bytes) -> tuple[str, str, bool]:
-    """Returns the method, the path with its query, and whether the version is HTTP/1.0."""
+def parse_line(line: bytes) -> RequestLine:
+    """Parses a request line without its line end. Raises `BadRequestError`."""
     if len(line) > LINE_BYTES_MAX:
         raise BadRequestError(f"the request line exceeds {LINE_BYTES_MAX} bytes", 414)
     if (found := _LINE.fullmatch(line.decode("latin-1"))) is None:
         raise BadRequestError("invalid request line")
     if found[3] != "1":
         raise BadRequestError(f"cannot serve HTTP/{found[3]}.{found[4]}; use HTTP/1.1", 505)
-    return found[1], quote_target(found[2]), found[4] == "0"
+    return RequestLine(found[1], found[2], found[4] == "0")
 
 
 def _with_crlf(raw: bytes) -> bytes:
@@ -93,7 +94,7 @@ def _with_crlf(raw: bytes) -> bytes:
 class RequestHead:
     """A request's headers. Requests with the same bytes share them, so do not modify them."""
 
-    __slots__ = ("body_bytes", "connection", "headers", "is_websocket", "key", "raw")
+    __slots__ = ("body_bytes", "connection", "headers", "is_websocket", "key", "parsed", "raw")
 
     def __init__(self, raw: bytes) -> None:
         """`raw` extends from the end of the request line up to the end of the last header."""
@@ -116,6 +117,8 @@ class RequestHead:
         for name in _SINGLETONS:
             if len(headers.getall(name, ())) > 1:
                 raise BadRequestError(f"duplicate {name} header")
+        self.parsed: dict[object, Any] = {}
+        """See `Request.parse_headers`."""
         self.body_bytes = int(headers.get("Content-Length", "").lstrip("0") or 0)
         """The length of the body, or `CHUNKED`."""
         if (coding := headers.get("Transfer-Encoding")) is not None:
@@ -126,12 +129,13 @@ class RequestHead:
         self.is_websocket = (
             headers.get("Upgrade", "").lower() == "websocket" and not self.body_bytes
         )
+        if self.is_websocket:  # if the handshake fails, frames must not be taken for requests
+            self.connection.add("close")
         self.key = b""
         """Equal for equivalent headers, or empty if the response cannot be cached. It is a salted
         hash, because a header can contain a password."""
         is_plain = not ("Content-Encoding" in headers or "Expect" in headers)
-        is_short = 0 <= self.body_bytes <= _CALLBACK_BODY_BYTES_MAX
-        if is_plain and is_short and "close" not in self.connection:
+        if is_plain and not self.body_bytes and "close" not in self.connection:
             self.key = blake2b(_PER_REQUEST.sub(b"", raw), digest_size=20, salt=_SALT).digest()
 
 
@@ -139,11 +143,7 @@ _HEADS: Final[BoundedCache[bytes, RequestHead]] = BoundedCache(256)
 
 
 def parse_head(raw: bytes) -> RequestHead:
-    """Parses headers. Caches short ones, unless they can contain a password or a login.
-
-    Without the cache, Consul's `health` on new connections takes 1.19 times the CPU time on a
-    two-core host.
-    """
+    """Parses headers. Caches short ones, unless they can contain a password or a login."""
     if (head := _HEADS.get(raw)) is None:
         head = RequestHead(raw)
         if len(raw) <= _CACHED_HEAD_BYTES_MAX and not _LOGIN.search(raw):
@@ -154,8 +154,10 @@ def parse_head(raw: bytes) -> RequestHead:
 class Http1Channel(Channel):
     """A connection with its unparsed input."""
 
-    def __init__(self, transport: FlowControl) -> None:
-        super().__init__(transport)
+    def __init__(self, transport: FlowControl, port: str) -> None:
+        super().__init__(transport, port)
+        self.websocket: Any = None
+        """The `LimitedRequestHandler` that has the connection after a WebSocket handshake."""
         self.input = bytearray()
         self.ended = self._is_full = False
         self._arrival: asyncio.Future[None] | None = None
@@ -248,55 +250,72 @@ class Http1Body:
 
 
 class Http1Writer:
-    """Encodes the response to one request. Implements `ResponseWriter`."""
+    """Encodes the responses of one connection. Implements `ResponseWriter`."""
 
-    __slots__ = ("_channel", "_is_old", "_method", "head", "keep_alive", "unsent")
+    __slots__ = ("_channel", "_is_http10", "_is_websocket", "_method", "keep_alive", "unsent")
 
-    def __init__(self, channel: Http1Channel, head: RequestHead, method: str, is_old: bool) -> None:
-        """`is_old` is whether the request's version is HTTP/1.0."""
+    def __init__(self, channel: Http1Channel) -> None:
         self._channel = channel
-        self._method = method
-        self._is_old = is_old
-        self.keep_alive = "close" not in head.connection
-        if is_old:
-            self.keep_alive &= "keep-alive" in head.connection and head.body_bytes != CHUNKED
-        self.head = b""
-        """The result of `encode_head`."""
+        self._method = ""
+        self._is_http10 = False
+        self._is_websocket = False
+        self.keep_alive = True
         self.unsent: int | None = 0
-        """What a streamed response still has to send: a length, `CHUNKED`, or None if unknown."""
+        """What the response still has to send: a length, `CHUNKED`, or None if it is unknown."""
 
-    def encode_head(self, response: Any, length: int | None) -> bytes:
+    def reset(self, line: RequestLine, head: RequestHead) -> None:
+        """Prepares the response to a new request."""
+        self._method = line.method
+        self._is_http10 = line.is_http10
+        self._is_websocket = head.is_websocket
+        self.unsent = 0
+        self.keep_alive = "close" not in head.connection
+        if line.is_http10:
+            self.keep_alive &= "keep-alive" in head.connection and head.body_bytes != CHUNKED
+
+    def encode_head(self, response: Response, length: int | None) -> bytes:
         """Returns the status line and the headers, for `send`, and sets `unsent`."""
-        status, headers, fixed = head_of(response, length, self._method)
-        is_old = self._is_old
-        if status in WITHOUT_BODY:
+        lines, is_http10 = response.all_lines(length, self._method), self._is_http10
+        if response.status in WITHOUT_BODY:
             length = 0
-        elif length is None and is_old:
+        elif length is None and is_http10:
             self.keep_alive = False
         elif length is None:
-            length, headers["Transfer-Encoding"] = CHUNKED, "chunked"
+            length = CHUNKED
+            lines += "\r\nTransfer-Encoding: chunked"
         if self._channel.owes_continue:  # the client may or may not send the body now
             self.keep_alive = self._channel.owes_continue = False
-        if self.keep_alive == is_old:
-            headers["Connection"] = "keep-alive" if is_old else "close"
-        parts = [_status_line(status, is_old), fixed]
-        parts += [header_line(name, value) for name, value in headers.items()]
+        if self.keep_alive == is_http10:
+            lines += "\r\nConnection: keep-alive" if is_http10 else "\r\nConnection: close"
         self.unsent = 0 if self._method == "HEAD" else length
-        self.head = "".join(parts).encode("utf-8", "surrogateescape")
-        return self.head
+        return (_status_line(response.status, is_http10) + lines).encode("utf-8", "surrogateescape")
 
-    def start(self, response: Any, length: int | None) -> None:
+    def encode_body(self, body: bytes | bytearray) -> bytes | bytearray:
+        """Returns a whole body as it follows the head from `encode_head`."""
+        if self.unsent == CHUNKED:
+            return _chunk(body) + LAST_CHUNK
+        return b"" if self.unsent == 0 else body
+
+    def start(self, response: Response, length: int | None) -> None:
         channel = self._channel
         channel.send_continue()  # the handler may read the body while it responds
         channel.transport.cork()  # a short stream is complete within this event loop iteration
         send(channel.transport, self.encode_head(response, length), b"")
+
+    def switch_protocol(self, protocol: asyncio.Protocol, head: bytes) -> bool:
+        channel = self._channel
+        if self._is_websocket:
+            channel.websocket = protocol
+            protocol.connection_made(channel.transport)
+            protocol.data_received(head + channel.take(len(channel.input)))
+        return self._is_websocket
 
     async def write(self, data: bytes | bytearray) -> None:
         channel = self._channel
         if channel.transport.is_closing():
             raise ConnectionResetError("the client has disconnected")
         if self.unsent == CHUNKED:
-            data = data and b"%x\r\n%b\r\n" % (len(data), bytes(data))
+            data = _chunk(data)
         elif self.unsent is not None:
             data = data[: self.unsent]
             self.unsent -= len(data)
@@ -306,13 +325,15 @@ class Http1Writer:
             await channel.writable.wait()
 
 
+def _chunk(data: bytes | bytearray) -> bytes:
+    return b"%x\r\n%b\r\n" % (len(data), bytes(data)) if data else b""
+
+
 def send_error(transport: asyncio.WriteTransport, error: BadRequestError) -> None:
     """Writes the response to a malformed request, which is the last one on its connection."""
     response = error.response()
-    body = response.body or b""
-    lines = {**response.headers, "Connection": "close", "Content-Length": str(len(body))}
-    parts = [header_line(name, value) for name, value in lines.items()]
-    send(transport, (_status_line(error.status, False) + "".join(parts)).encode(), body)
+    lines = response.all_lines(len(response.body), "") + "\r\nConnection: close"
+    send(transport, (_status_line(error.status, False) + lines).encode(), response.body)
 
 
 def send(transport: asyncio.WriteTransport, head: bytes, body: bytes | bytearray) -> None:
@@ -328,8 +349,8 @@ def send(transport: asyncio.WriteTransport, head: bytes, body: bytes | bytearray
 
 
 @lru_cache
-def _status_line(status: int, is_old: bool) -> str:
-    return f"HTTP/1.{0 if is_old else 1} {status} {web.Response(status=status).reason}"
+def _status_line(status: int, is_http10: bool) -> str:
+    return f"HTTP/1.{0 if is_http10 else 1} {status} {reason_of(status)}"
 
 
 @lru_cache(maxsize=1)

@@ -12,40 +12,36 @@ import re
 from contextvars import Context
 from typing import Any, Final, cast
 
-from aiohttp import HttpVersion
 from multidict import CIMultiDict
 
 from kvstore.frontends.grpc.http2.headers import Field
 from kvstore.frontends.grpc.http2.http_stream import HttpStream
+from kvstore.frontends.http.cached_responses import EncodedResponse
+from kvstore.frontends.http.channel import Channel
 from kvstore.frontends.http.flow_control import FlowControl
-from kvstore.frontends.http.messages import (
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.request_line import (
     HEADERS_MAX,
     LINE_BYTES_MAX,
     METHOD_SYNTAX,
     TARGET_SYNTAX,
-    WITHOUT_BODY,
     BadRequestError,
-    Channel,
-    Request,
-    check_header,
-    current_second,
-    head_of,
-    header_pairs,
-    http_date,
-    quote_target,
+    RequestLine,
 )
+from kvstore.frontends.http.response import WITHOUT_BODY, Response, current_second, http_date
 from kvstore.frontends.http.site import Site
+from kvstore.frontends.http.wait import Wait
+from kvstore.frontends.http.wait_table import ParkedQuery
 
 _LOG = logging.getLogger(__name__)
 
-_VERSION: Final = HttpVersion(2, 0)
 _METHOD: Final = re.compile(METHOD_SYNTAX)
 _TARGET: Final = re.compile(TARGET_SYNTAX)
 _CONTROL_CHARACTER: Final = re.compile(rb"[\0-\x08\n-\x1f\x7f]")
 
 
-def _method_and_target(pseudo: dict[bytes, bytes]) -> tuple[str, str]:
-    """Returns the method, and the path with its query. Raises `BadRequestError`."""
+def _request_line(pseudo: dict[bytes, bytes]) -> RequestLine:
+    """Returns the method and the target. Raises `BadRequestError`."""
     method = pseudo[b":method"].decode("latin-1")
     path = pseudo[b":path"].decode("latin-1").replace(" ", "%20")
     if len(path) > LINE_BYTES_MAX:
@@ -54,7 +50,7 @@ def _method_and_target(pseudo: dict[bytes, bytes]) -> tuple[str, str]:
         raise BadRequestError("invalid method")
     if (found := _TARGET.fullmatch(path)) is None:
         raise BadRequestError("invalid path")
-    return method, quote_target(found[1])
+    return RequestLine(method, found[1])
 
 
 def _headers(fields: list[Field]) -> CIMultiDict[str]:
@@ -115,14 +111,13 @@ class Http2Writer:
         self._unsent: int | None = None
         """The bytes that the body still lacks, or None if its length is unknown."""
 
-    def send(self, response: Any) -> None:
+    def send(self, response: Response) -> None:
         """Sends a whole response."""
-        body = getattr(response, "body", None) or b""
-        self._send_head(response, len(body))
-        self._write(body)
+        self._send_head(response, len(response.body))
+        self._write(response.body)
         self.end()
 
-    def start(self, response: Any, length: int | None) -> None:
+    def start(self, response: Response, length: int | None) -> None:
         _send_continue(self._channel, self._stream)
         self._send_head(response, length)
         if self._unsent == 0:
@@ -135,17 +130,19 @@ class Http2Writer:
         if self._channel.writable is not None:
             await self._channel.writable.wait()
 
+    def switch_protocol(self, protocol: asyncio.Protocol, head: bytes) -> bool:
+        return False
+
     def end(self) -> None:
         """Ends the response, or resets the stream if the body lacks a part of its length."""
         self._stream.is_complete = not self._unsent
         self._channel.transport.close()
 
-    def _send_head(self, response: Any, length: int | None) -> None:
-        status, headers, fixed = head_of(response, length, self._method)
-        headers["Date"] = http_date(current_second())
+    def _send_head(self, response: Response, length: int | None) -> None:
+        status, lines = response.status, response.all_lines(length, self._method)
         fields: list[Field] = []
-        for name, value in [*header_pairs(fixed), *headers.items()]:
-            check_header(name, value)
+        for line in f"{lines}\r\nDate: {http_date(current_second())}".split("\r\n")[1:]:
+            name, _, value = line.partition(": ")
             fields.append((name.lower().encode(), value.encode("utf-8", "surrogateescape").strip()))
         self._stream.send_headers(status, fields)
         self._unsent = 0 if self._method == "HEAD" or status in WITHOUT_BODY else length
@@ -165,18 +162,21 @@ class Http2Protocol(asyncio.Protocol):
         self._site = site
         self._stream = stream
         self.task: asyncio.Task[None] | None = None
+        self._parked: ParkedQuery | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._channel = Channel(cast("FlowControl", transport))
-        if self._site.fast.closed:
+        self._channel = Channel(cast("FlowControl", transport), self._site.port)
+        if self._site.closed:
             self.close()
             return
         self._site.connections.add(self)
-        # The current context may be that of another request, with its principal.
-        self.task = asyncio.create_task(self._run(), context=Context())
+        self._start(None)
 
     def connection_lost(self, exc: Any) -> None:
         self._site.connections.discard(self)
+        if self._parked is not None:
+            self._site.waits.leave(self._parked)
+            self._parked = None
         task, self.task = self.task, None
         if task is not None:
             task.cancel()
@@ -191,10 +191,22 @@ class Http2Protocol(asyncio.Protocol):
         """Ends the stream, with a reset unless its response is complete."""
         self._channel.transport.close()
 
-    async def _run(self) -> None:
+    def resume(self, query: ParkedQuery, response: EncodedResponse | None) -> None:
+        """Runs the handler again. The request has no `cache_key`, so its wait was not shared."""
+        assert query.request is not None
+        self._parked = None
+        query.report_to(query.request)
+        self._start(query.request)
+
+    def _start(self, resumed: Request | None) -> None:
+        # The current context may be that of another request, with its principal.
+        self.task = asyncio.create_task(self._run(resumed), context=Context())
+
+    async def _run(self, resumed: Request | None) -> None:
         try:
-            if not self._stream.is_closing():
-                await self._serve()
+            request = None if self._stream.is_closing() else resumed or self._new_request()
+            if request is not None:
+                await self._serve(request)
         except asyncio.CancelledError:
             # A canceled task keeps its traceback, in which `asyncio.timeout` refers to the task.
             pass
@@ -202,27 +214,33 @@ class Http2Protocol(asyncio.Protocol):
             _LOG.exception("cannot send an HTTP response; please report this error")
         finally:
             self.task = None
-            self.close()
+            if self._parked is None:
+                self.close()
 
-    async def _serve(self) -> None:
+    def _new_request(self) -> Request | None:
+        """Returns the stream's request, or responds to an invalid one and returns None."""
         channel, stream = self._channel, self._stream
         pseudo = {name: value for name, value in stream.fields if name.startswith(b":")}
         writer = Http2Writer(channel, stream, pseudo[b":method"].decode("latin-1"))
         try:
-            method, target = _method_and_target(pseudo)
-            headers = _headers(stream.fields)
+            line, headers = _request_line(pseudo), _headers(stream.fields)
         except BadRequestError as error:
             writer.send(error.response())
-            return
+            return None
         length = None if stream.content_length < 0 else stream.content_length
-        body = Http2Body(channel, stream)
-        request = Request(
-            self._site.app, channel, method, target, _VERSION, headers, length, body, writer
-        )
-        response = await self._site.respond(request)
-        if response is None:
+        request = Request(channel, line, headers, {}, length, Http2Body(channel, stream), writer)
+        if self._site.sample is not None:
+            request.trace = self._site.sample(headers)
+        return request
+
+    async def _serve(self, request: Request) -> None:
+        result = await self._site.respond(request)
+        writer = cast("Http2Writer", request.writer)
+        if result is None or self._stream.is_closing():
             return
-        if request.is_responding:
+        if isinstance(result, Wait):
+            self._parked = self._site.waits.park(self, request, result)
+        elif request.is_responding:
             writer.end()
         else:
-            writer.send(response)
+            writer.send(result)

@@ -1,4 +1,4 @@
-"""What an extension needs to serve an HTTP API. It imports aiohttp."""
+"""What an extension needs to serve an HTTP API."""
 
 from kvstore.base.network.origins import (
     LOCAL_NAME,
@@ -7,6 +7,7 @@ from kvstore.base.network.origins import (
     is_cross_origin,
     name_of,
 )
+from kvstore.frontends.http.application import Application, Handler, Middleware, TracingMiddleware
 from kvstore.frontends.http.authenticated_api import (
     Access,
     AuthenticatedApi,
@@ -20,15 +21,14 @@ from kvstore.frontends.http.authentication import (
     LoginCache,
     needs_login,
 )
-from kvstore.frontends.http.bodies import BodyTooLargeError, allow_anonymous, parse_body, read_body
-from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.fast_path import (
-    SharedWait,
-    TracingMiddleware,
-    exchange_of,
-    offer,
-    offer_callback,
+from kvstore.frontends.http.bodies import (
+    PARSE_INLINE_BYTES,
+    BodyTooLargeError,
+    allow_anonymous,
+    parse_body,
+    read_body,
 )
+from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.headers import (
     accepted_types,
@@ -39,56 +39,67 @@ from kvstore.frontends.http.headers import (
     parse_unsigned,
     quality_of,
 )
-from kvstore.frontends.http.messages import (
-    WriteChunk,
-    channel_of,
-    exempt_from_slow_log,
-    make_response,
-    start_stream,
+from kvstore.frontends.http.request import Request, WriteChunk
+from kvstore.frontends.http.response import (
+    NO_HEADERS,
+    Dependencies,
+    ReadBarrier,
+    Response,
+    header_lines,
+    status_response,
+    text_response,
 )
-from kvstore.frontends.http.replays import Barrier, Render
-from kvstore.frontends.http.server import PORT, HttpServer
+from kvstore.frontends.http.router import not_found
+from kvstore.frontends.http.server import HttpServer
+from kvstore.frontends.http.wait import Subscribe, Unsubscribe, Wait, WaitEnd, Wake
 
 __all__ = (
     "Access",
+    "Application",
     "AuthenticatedApi",
     "AuthenticatedRequest",
-    "Barrier",
     "BodyTooLargeError",
+    "Dependencies",
+    "Handler",
     "HttpAuthenticator",
     "HttpServer",
     "LOCAL_NAME",
     "LoginCache",
-    "PORT",
+    "Middleware",
+    "NO_HEADERS",
+    "PARSE_INLINE_BYTES",
     "READ_METHODS",
-    "Render",
+    "ReadBarrier",
+    "Request",
+    "Response",
     "Route",
     "ServerContext",
-    "SharedWait",
+    "Subscribe",
     "TOKEN_ERRORS",
     "TracingMiddleware",
+    "Unsubscribe",
+    "Wait",
+    "WaitEnd",
+    "Wake",
     "WriteChunk",
     "accepted_types",
     "accepts_gzip",
     "address_of",
     "allow_anonymous",
     "application_of",
-    "channel_of",
     "content_type",
-    "exchange_of",
-    "exempt_from_slow_log",
+    "header_lines",
     "header_list",
     "is_cross_origin",
     "is_json",
-    "make_response",
     "name_of",
     "needs_login",
-    "offer",
-    "offer_callback",
+    "not_found",
     "parse_body",
     "parse_unsigned",
     "quality_of",
     "read_body",
     "rule_out_disconnect",
-    "start_stream",
+    "status_response",
+    "text_response",
 )

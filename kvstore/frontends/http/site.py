@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
+from http import HTTPStatus
 from time import monotonic
-from typing import Any, Protocol, cast
-
-from aiohttp import HttpVersion10, web
-from aiohttp.typedefs import Handler
+from typing import Final, Protocol
 
 from kvstore.base.extension import without_secret_path
 from kvstore.base.memory import CLIENT
 from kvstore.base.slow_requests import SlowRequestLog
-from kvstore.frontends.http.fast_path import FastPath
+from kvstore.frontends.http.application import Handler, Sample
+from kvstore.frontends.http.cached_responses import CachedResponses
 from kvstore.frontends.http.headers import header_list
-from kvstore.frontends.http.messages import Request
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response, status_response
+from kvstore.frontends.http.wait import Wait, WaitEnd
+from kvstore.frontends.http.wait_table import WaitTable
 from kvstore.registry.authorization import PRINCIPAL
+from kvstore.registry.response_cache import ResponseCache
 
 _LOG = logging.getLogger(__name__)
 
@@ -35,50 +39,68 @@ class Site:
     """What the connections and streams of one server share."""
 
     def __init__(
-        self, app: web.Application, handler: Handler, fast: FastPath, slow_requests: SlowRequestLog
+        self,
+        port: str,
+        handler: Handler,
+        sample: Sample | None,
+        cache: ResponseCache,
+        slow_requests: SlowRequestLog,
     ) -> None:
-        """`handler` is the application's middlewares and router."""
-        self.app = app
-        self.fast = fast
-        self.slow_requests = slow_requests
-        self.connections: set[Connection] = set()
+        """`port` is the listener type used in logs and metrics. `handler` includes the middlewares,
+        and `sample` selects the requests to trace."""
+        self.port = port
         self._handler = handler
-        self._hooks = list(app.on_response_prepare)
+        self.sample = sample
+        self.slow_requests = slow_requests
+        self.responses = CachedResponses(cache, port)
+        self.waits = WaitTable()
+        self.connections: set[Connection] = set()
+        self.closed = False
+        self.served = 0
+        """The number of responses sent without a handler."""
+        _open.add(self)
 
-    async def respond(self, request: Request) -> web.StreamResponse | None:
-        """Returns the handler's response, or None if it has failed in the middle of a stream.
+    def close(self) -> None:
+        """Resumes all parked queries, and stops parking and caching."""
+        self.closed = True
+        _open.discard(self)
+        self.responses.clear()
+        self.waits.close()
 
-        The caller sends the response, or only its end if `request.is_responding`.
+    async def respond(self, request: Request) -> Response | Wait | None:
+        """Returns the handler's result, or None if it has failed in the middle of a stream.
+
+        The caller parks the request, or sends the response, or only its end if
+        `request.is_responding`.
         """
         CLIENT.set(request.channel.client)
-        public = cast("web.Request", request)
-        started_at: float = (request.exchange and request.exchange.started_at) or monotonic()
+        request.started_at = request.started_at or monotonic()
+        result: Response | Wait
         try:
-            if "Expect" in request.headers:
-                _accept_expectation(request)
-            response = await self._handler(public)
+            if "Expect" in request.headers and not _accept_expectation(request):
+                return status_response(HTTPStatus.EXPECTATION_FAILED)
+            result = await self._handler(request)
+            if self.closed and isinstance(result, Wait):
+                request.wait_end = WaitEnd.SHUTDOWN
+                result = await self._handler(request)
+            if isinstance(result, Wait):
+                if not request.may_wait:
+                    raise RuntimeError("the handler has returned a Wait after its timeout")
+                return result
         except asyncio.CancelledError:
-            self._log_if_slow(request, started_at, None)
+            self._log_if_slow(request, None)
             raise
         except Exception as error:
-            response = _error_response(request, error)
+            result = _error_response(request, error)
             if request.is_responding:
                 return None
-        if not request.is_responding:
-            for hook in self._hooks:
-                await hook(public, response)
-        self._log_if_slow(request, started_at, response)
-        return response
+        self._log_if_slow(request, None if request.is_responding else len(result.body))
+        return result.with_lines(request.response_lines) if request.response_lines else result
 
-    def _log_if_slow(self, request: Request, started_at: float, response: Any) -> None:
-        if not request.is_timed:
-            return
-        user = principal.user if (principal := PRINCIPAL.get()) else ""
-        if request.exchange is not None:
-            request.exchange.user = user
-        if (took_s := monotonic() - started_at) > self.slow_requests.threshold_s:
-            size = len(response.body or b"") if hasattr(response, "body") else None
-            self.log_slow(request, took_s, user, size)
+    def _log_if_slow(self, request: Request, size: int | None) -> None:
+        took_s = monotonic() - request.started_at
+        if took_s > self.slow_requests.threshold_s and request.is_timed:
+            self.log_slow(request, took_s, current_user(), size)
 
     def log_slow(self, request: Request, took_s: float, user: str, size: int | None) -> None:
         """Records a slow request. `size` is that of the response's body, if it is known."""
@@ -90,7 +112,7 @@ class Site:
         }
         self.slow_requests.record(
             took_s,
-            self.fast.port,
+            self.port,
             request.channel.client,
             user,
             request.method,
@@ -100,20 +122,36 @@ class Site:
         )
 
 
-def _accept_expectation(request: Request) -> None:
-    """Notes that the client waits for `100 Continue`, and rejects any other expectation."""
+_open: Final[set[Site]] = set()
+
+
+def served_by_port() -> Counter[str]:
+    """Returns the number of responses that were sent without a handler, by listener type."""
+    served: Counter[str] = Counter()
+    for site in _open:
+        served[site.port] += site.served
+    return served
+
+
+def current_user() -> str:
+    """Returns the user whose request the current task handles, or "" if there is none."""
+    principal = PRINCIPAL.get()
+    return "" if principal is None else principal.user
+
+
+def _accept_expectation(request: Request) -> bool:
+    """Notes that the client waits for `100 Continue`. Returns False for any other expectation."""
     expectations = set(header_list(request.headers, "Expect").replace(",", " ").split())
-    if expectations and request.version != HttpVersion10:
+    if expectations and not request.line.is_http10:
         if expectations != {"100-continue"}:
-            raise web.HTTPExpectationFailed
+            return False
         request.channel.owes_continue = request.content_length != 0
+    return True
 
 
-def _error_response(request: Request, error: Exception) -> web.Response:
-    if isinstance(error, web.HTTPException):
-        return web.Response(status=error.status, body=error.body, headers=error.headers)
+def _error_response(request: Request, error: Exception) -> Response:
     if isinstance(error, TimeoutError):
-        return web.HTTPGatewayTimeout()
-    if not (isinstance(error, ConnectionError) and request.transport.is_closing()):
+        return status_response(HTTPStatus.GATEWAY_TIMEOUT)
+    if not (isinstance(error, ConnectionError) and request.channel.transport.is_closing()):
         _LOG.error("failed to handle an HTTP request; please report this error", exc_info=error)
-    return web.HTTPInternalServerError()
+    return status_response(HTTPStatus.INTERNAL_SERVER_ERROR)

@@ -7,8 +7,6 @@ indefinitely.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from functools import partial
 from typing import Any, Final, cast
 
 from aiohttp import web
@@ -140,11 +138,3 @@ class LimitedRequestHandler(web.RequestHandler):
         transport = cast("asyncio.Transport", self.transport)
         limited = parser if transport is None else WebSocketLimiter(parser, transport)
         super().set_parser(cast("Any", limited), *args, **kwargs)
-
-
-def limited_protocol_factory(server: web.Server, **options: Any) -> Callable[[], asyncio.Protocol]:
-    """Returns a protocol factory for `server` that enforces the WebSocket message limits.
-
-    `options` are passed to `aiohttp.web.RequestHandler`.
-    """
-    return partial(LimitedRequestHandler, server, loop=asyncio.get_running_loop(), **options)

@@ -14,8 +14,6 @@ from typing import Any
 
 from aiohttp import web
 
-from kvstore.frontends.http.server import HttpServer
-
 __all__ = ("FakeConsul", "fake_consul", "unreachable_url")
 
 
@@ -91,15 +89,15 @@ async def fake_consul(port: int = 0) -> AsyncIterator[FakeConsul]:
     fake = FakeConsul()
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", fake.handle)
-    server = HttpServer(app)
-    await server.prepare()
+    runner = web.AppRunner(app, shutdown_timeout=0.1, handler_cancellation=True, access_log=None)
+    await runner.setup()
     listener = socket.create_server(("127.0.0.1", port))
-    await server.start([listener])
+    await web.SockSite(runner, listener).start()
     fake.url = f"http://127.0.0.1:{listener.getsockname()[1]}"
     try:
         yield fake
     finally:
-        await server.stop()
+        await runner.cleanup()
 
 
 @contextmanager

@@ -1,33 +1,46 @@
-"""A small application on the HTTP fast path, with in-memory connections."""
+"""A small application on in-memory connections, with an aiohttp version as its reference."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import re
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
+from multidict import CIMultiDict
 
 from kvstore.base.network.origins import OriginPolicy
 from kvstore.errors import EtcdError
+from kvstore.frontends.http.application import Application
 from kvstore.frontends.http.bodies import allow_anonymous, read_body
+from kvstore.frontends.http.channel import Channel
 from kvstore.frontends.http.cross_origin import origin_check
-from kvstore.frontends.http.fast_path import (
-    SharedWait,
-    exchange_of,
-    offer,
+from kvstore.frontends.http.flow_control import FlowControl
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.request_line import RequestLine
+from kvstore.frontends.http.response import (
+    Dependencies,
+    ReadBarrier,
+    Response,
+    status_response,
+    text_response,
 )
-from kvstore.frontends.http.messages import new_application, start_stream
+from kvstore.frontends.http.router import Router, only
 from kvstore.frontends.http.server import HttpServer
-from kvstore.frontends.http.websocket_limits import limited_protocol_factory
+from kvstore.frontends.http.wait import Wait, Wake
+from kvstore.frontends.http.websocket import serve_websocket
 from tests.fuzz.sockets import FakeSocket, settle
 
-__all__ = ("Site", "get", "put", "responses_in", "serving_site")
+__all__ = ("Site", "get", "new_request", "put", "responses_in", "serving_site")
 
-Response = tuple[bytes, list[bytes], bytes]
+Received = tuple[bytes, list[bytes], bytes]
 """The status, the sorted headers without the date's value, and the body."""
 
 _HEAD = re.compile(rb"HTTP/\d\.\d (\d{3}) [^\r]*\r\n((?:[^\r]+\r\n)*)\r\n")
@@ -43,7 +56,15 @@ def put(body: bytes, *headers: str) -> bytes:
     return b"PUT" + get("/write", f"Content-Length: {len(body)}", *headers)[3:] + body
 
 
-def responses_in(data: bytes | bytearray) -> list[Response]:
+def new_request() -> Request:
+    """Returns a GET request without headers, on a connection that no server handles."""
+    transport = FlowControl(asyncio.Protocol())
+    FakeSocket(transport)
+    line = RequestLine("GET", "/")
+    return Request(Channel(transport, "http"), line, CIMultiDict(), {}, 0, Mock(), Mock())
+
+
+def responses_in(data: bytes | bytearray) -> list[Received]:
     """Splits a server's output at the status lines."""
     parts = _HEAD.split(bytes(data))
     assert not parts[0], parts[0]
@@ -57,13 +78,6 @@ def responses_in(data: bytes | bytearray) -> list[Response]:
     ]
 
 
-async def _body_of(request: web.Request) -> bytes:
-    try:
-        return await read_body(request, 2**20, allow_anonymous)
-    except EtcdError:
-        raise web.HTTPBadRequest from None
-
-
 class Site:
     """Serves a versioned value at `/value`, which `?index` waits for, collects the bodies sent to
     `/write`, and echoes other requests."""
@@ -72,29 +86,44 @@ class Site:
         self.version = 1
         self.tokens = {"", "good"}
         self.handled = 0
-        self.waiting = 0
+        self._storing = 0
+        self._waits: set[Wake] = set()
         self.barriers: list[asyncio.Future[None]] = []
         self.writes: list[bytes] = []
         self._changed = asyncio.Event()
         self.sockets: list[FakeSocket] = []
-        app = new_application(middlewares=[origin_check(OriginPolicy(hosts=["ok"]))])
-        app.router.add_get("/value", self._value)
-        app.router.add_put("/value", self._value)
-        app.router.add_put("/write", self._write)
-        app.router.add_get("/stream/{rest:.*}", self._stream, allow_head=False)
-        app.router.add_get("/socket", self._socket)
-        app.router.add_route("*", "/ignore", self._ignore)
-        app.router.add_route("*", "/echo", self._echo)
-        app.on_shutdown.append(self._release)
+        self._policy = OriginPolicy(hosts=["ok"])
+        self._router = Router(
+            {
+                "/value": only(("GET", "HEAD", "PUT"), self._value),
+                "/write": only(("PUT",), self._write),
+                "/stream/*": only(("GET",), self._stream),
+                "/socket": only(("GET", "HEAD"), self._socket),
+                "/ignore": self._ignore,
+                "/echo": self._echo,
+            }.items()
+        )
+        app = Application(self._router.handle, [origin_check(self._policy)])
         self.server = HttpServer(app, middlewares=middlewares)
-        self.fast = self.server.fast_path
+        self.shared = self.server.site
+
+    @property
+    def waiting(self) -> int:
+        """The number of waits for a change, each of which several queries may share."""
+        return self._storing + len(self._waits)
+
+    @property
+    def cached_bytes(self) -> int:
+        return self.shared.responses._section.size
 
     async def start(self) -> None:
         self._connect = await self.server.prepare()
-        manager = self.server._runner.server
-        assert manager is not None
-        self._connect_plain = limited_protocol_factory(
-            manager, access_log=None, logger=_QUIET, auto_decompress=False
+        self._connect_plain = web.Server(
+            self._serve_with_aiohttp,
+            handler_cancellation=True,
+            access_log=None,
+            logger=_QUIET,
+            auto_decompress=False,
         )
 
     def connect(
@@ -106,7 +135,7 @@ class Site:
         sock.feed(data)
         return sock
 
-    async def talk(self, chunks: Sequence[bytes], *, plain: bool = False) -> list[Response]:
+    async def talk(self, chunks: Sequence[bytes], *, plain: bool = False) -> list[Received]:
         """Sends each chunk on a new connection once the server is idle. Returns the responses."""
         sock = self.connect(plain=plain)
         for chunk in chunks:
@@ -128,14 +157,33 @@ class Site:
         self.version += 1
         self._changed.set()
         self._changed = asyncio.Event()
+        for wake in self._waits:
+            wake(None)
 
     async def _barrier(self) -> None:
         self.barriers.append(asyncio.get_running_loop().create_future())
         await self.barriers[-1]
 
-    async def _stream(self, request: web.Request) -> web.StreamResponse:
-        response = web.StreamResponse()
-        write = await start_stream(request, response)
+    async def _serve_with_aiohttp(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Runs the same handlers, but aiohttp parses the request and encodes the response."""
+        if request.headers.get("Expect", "").lower() == "100-continue":
+            await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            request.writer.output_size = 0
+        request.channel = SimpleNamespace(secure=False, transport=request.transport)
+        request.parse_headers = lambda parse: parse(request.headers)
+        request.may_wait = False
+        response = await origin_check(self._policy)(self._router.handle)(request)
+        if isinstance(response, web.StreamResponse):
+            return response
+        headers = [line.split(": ", 1) for line in response.lines.split("\r\n")[1:]]
+        return web.Response(status=response.status, body=response.body, headers=headers)
+
+    async def _stream(self, request: Any) -> Any:
+        if isinstance(request, Request):
+            write = request.start_stream(response := Response())
+        else:
+            await (response := web.StreamResponse()).prepare(request)
+            write = response.write
         for part in (
             "",
             request.path,
@@ -145,69 +193,78 @@ class Site:
             await write(part.encode(errors="replace"))
         return response
 
-    async def _release(self, _app: web.Application) -> None:
-        self._changed.set()
+    def _subscribe(self, wake: Wake) -> Callable[[], None]:
+        self._waits.add(wake)
+        return partial(self._waits.remove, wake)
 
-    async def _value(self, request: web.Request) -> web.Response:
+    async def _value(self, request: Request) -> Response | Wait:
         self.handled += 1
-        token = request.headers.get("Token", "")
+        token, query, version = request.headers.get("Token", ""), request.query, self.version
         if token not in self.tokens:
-            return web.Response(status=403)
-        if (exchange := exchange_of(request)) and "unauthenticated" not in request.query:
-            exchange.is_authorized = lambda: token in self.tokens
-        query = request.query
-        blocks = query.get("index") == str(self.version)
-        if blocks:
-            self.waiting += 1
+            return Response(status=403)
+        if "unauthenticated" not in query:
+            request.is_authorized = lambda: token in self.tokens
+        barrier = ReadBarrier(self._barrier) if "consistent" in query else None
+        blocks = query.get("index") == str(version)
+        if blocks and request.may_wait:
             wait_s = 0.05 if "short" in query else 600
-            try:
-                wait = SharedWait(request, lambda: wait_s, shared="alone" not in query)
-                with wait as seconds, suppress(TimeoutError):
-                    await asyncio.wait_for(self._changed.wait(), seconds)
-            finally:
-                self.waiting -= 1
-        version = self.version
-        if query.get("index") != str(version) and "alone" not in query:
-            offer(
-                request,
-                lambda: self.version == version,
-                self._barrier if "consistent" in query else None,
-            )
+            return Wait(self._subscribe, lambda: wait_s, "alone" not in query, barrier)
+        if "slow" in query:
+            await asyncio.sleep(1)
         body = f"{version} {token} {request.headers.get('Accept-Encoding')}".encode()
-        return web.Response(body=body * (10_000 if "large" in query else 1))
+        response = Response(body * (10_000 if "large" in query else 1))
+        if not blocks:
+            response.dependencies = Dependencies(lambda: self.version == version, barrier)
+        return response
 
-    async def _write(self, request: web.Request) -> web.Response:
+    async def _write(self, request: Request) -> Response:
         self.handled += 1
         token = request.headers.get("Token", "")
         if token not in self.tokens:
-            return web.Response(status=403)
-        return web.Response(text=await self._store(await _body_of(request)))
-
-    async def _store(self, body: bytes) -> str:
+            return Response(status=403)
+        if (body := await _body_of(request)) is None:
+            return status_response(400)
         self.writes.append(body)
-        self.waiting += 1
+        self._storing += 1
         try:
             await (self._changed.wait() if body == b"wait" else asyncio.sleep(0))
         finally:
-            self.waiting -= 1
+            self._storing -= 1
         if body == b"fail":
-            raise web.HTTPConflict
-        return "unusual" if body == b"unusual" else _STORED
+            return status_response(409)
+        return text_response("unusual" if body == b"unusual" else _STORED)
 
-    async def _echo(self, request: web.Request) -> web.Response:
-        body = await _body_of(request)
+    async def _echo(self, request: Request) -> Response:
+        if (body := await _body_of(request)) is None:
+            return status_response(400)
         await asyncio.sleep(0)
-        return web.Response(text=f"{request.method} {body.hex()}")
+        return text_response(f"{request.method} {body.hex()}")
 
-    async def _ignore(self, _request: web.Request) -> web.Response:
-        return web.Response(text="not read")
+    async def _ignore(self, _request: Request) -> Response:
+        return text_response("not read")
 
-    async def _socket(self, request: web.Request) -> web.StreamResponse:
+    async def _socket(self, request: Any) -> Any:
         socket = web.WebSocketResponse()
+
+        async def converse() -> None:
+            async for message in socket:
+                await socket.send_str(repr(message.data).encode().hex())
+
+        if isinstance(request, Request):
+            return await serve_websocket(request, socket, converse)
         await socket.prepare(request)
-        async for message in socket:
-            await socket.send_str(repr(message.data).encode().hex())
+        await converse()
         return socket
+
+
+async def _body_of(request: Any) -> bytes | None:
+    """Returns the body of either kind of request, or None if it is invalid."""
+    try:
+        if isinstance(request, Request):
+            return await read_body(request, 2**20, allow_anonymous)
+        return await request.read()
+    except EtcdError, HttpProcessingError, web.RequestPayloadError:
+        return None
 
 
 @asynccontextmanager

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-from aiohttp import web
 
 from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.grpc.services.method_table import GrpcApi
+from kvstore.frontends.http.application import Application
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.server import HttpServer
@@ -81,7 +81,7 @@ class Frontends:
 @asynccontextmanager
 async def http_frontends(
     directory: Path,
-    make_app: Callable[[ServerContext], web.Application],
+    make_app: Callable[[ServerContext], Application],
     *names: str,
     check_networks: Sequence[Any] | None = None,
     logins: LoginConfig | None = None,

@@ -11,10 +11,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from aiohttp import web
-
 from kvstore.extensions.ui.mount import WebUiMount
 from kvstore.frontends.http.app import make_app
+from kvstore.frontends.http.application import Application
 from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.health import HealthChecks
 from tests.support.in_process.frontends import Frontends, http_frontends
@@ -27,7 +26,7 @@ async def site(directory: Path, *names: str, **fields: Any) -> AsyncIterator[Fro
     """Starts the members. `fields` are passed to `http_frontends`."""
     ui_frontends: list[WebUiMount] = []
 
-    def make(context: ServerContext) -> web.Application:
+    def make(context: ServerContext) -> Application:
         frontend = WebUiMount(context)
         ui_frontends.append(frontend)
         node = context.member
@@ -39,6 +38,7 @@ async def site(directory: Path, *names: str, **fields: Any) -> AsyncIterator[Fro
             policy=context.origin_policy,
             requires_login=lambda: context.authenticator.enabled,
             extra_routes=frontend.handlers,
+            cache=context.registry.catalog.responses,
         )
 
     async with http_frontends(directory, make, *names, **fields) as cluster:

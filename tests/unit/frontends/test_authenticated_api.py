@@ -1,16 +1,19 @@
 """An extension's HTTP listener is closed unless it declares otherwise."""
 
 import sys
+from dataclasses import FrozenInstanceError
 from types import SimpleNamespace
 
 import pytest
-from aiohttp import web
 
 from kvstore.base.network.origins import OriginPolicy
 from kvstore.frontends.http.api_base import ApiError, HttpApi
+from kvstore.frontends.http.application import Application
 from kvstore.frontends.http.authenticated_api import Access, AuthenticatedApi, Route, application_of
 from kvstore.frontends.http.authentication import needs_login
-from kvstore.frontends.http.messages import new_application
+from kvstore.frontends.http.response import (
+    Response,
+)
 from kvstore.server.http import serving_api
 from tests.support.event_loops import in_real_time, on_loop
 from tests.support.in_process.frontends import http_frontends
@@ -25,12 +28,12 @@ class Greetings(AuthenticatedApi):
         return Route(self._greet, Access.OPEN) if request.path == "/open" else Route(self._greet)
 
     async def _greet(self, client):
-        return web.Response(body=b"hello " + await client.body(2**20))
+        return Response(body=b"hello " + await client.body(2**20))
 
     def _error_response(self, _request, error):
         if isinstance(error, ApiError):
-            return web.Response(status=error.status)
-        return web.Response(status=401 if needs_login(error) else 400)
+            return Response(status=error.status)
+        return Response(status=401 if needs_login(error) else 400)
 
 
 def greetings(context):
@@ -58,14 +61,15 @@ async def test_a_route_without_a_declaration_is_closed(tmp_path):
 
 class Unchecked(HttpApi):
     async def _respond(self, _request):
-        return web.Response()
+        return Response()
 
     def _error_response(self, _request, _error):
         return None
 
 
 @pytest.mark.parametrize(
-    "make_app", [new_application, lambda: application_of(Unchecked(), OriginPolicy())]
+    "make_app",
+    [lambda: Application(Unchecked().handle), lambda: application_of(Unchecked(), OriginPolicy())],
 )
 @in_real_time("modules are imported in a thread")
 async def test_a_listener_without_authentication_does_not_start(monkeypatch, make_app):
@@ -78,5 +82,5 @@ async def test_a_listener_without_authentication_does_not_start(monkeypatch, mak
 
 def test_a_route_cannot_be_added_outside_the_api():
     api = Unchecked()
-    with pytest.raises(RuntimeError, match="frozen"):
-        application_of(api, OriginPolicy()).router.add_get("/other", api.handle)
+    with pytest.raises(FrozenInstanceError):
+        application_of(api, OriginPolicy()).handler = api.handle

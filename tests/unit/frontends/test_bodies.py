@@ -19,9 +19,15 @@ from kvstore.base.memory import MEMORY, SMALL_BYTES
 from kvstore.base.network import read_timeout
 from kvstore.base.network.sockets import bind_tcp
 from kvstore.errors import USER_EMPTY, EtcdError
+from kvstore.frontends.http.application import Application
 from kvstore.frontends.http.bodies import BodyTooLargeError, parse_body, read_body
-from kvstore.frontends.http.messages import new_application
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import (
+    Response,
+    text_response,
+)
 from kvstore.frontends.http.server import HttpServer
+from kvstore.frontends.http.websocket import serve_websocket
 from kvstore.frontends.http.websocket_limits import WebSocketLimiter
 from tests.support.event_loops import run_simulated
 from tests.support.memory import limit_share
@@ -39,22 +45,22 @@ def serve(test: Callable[[aiohttp.ClientSession, str, list[str]], Awaitable[None
             if not known:
                 raise USER_EMPTY
 
-        async def measure(request: web.Request) -> web.Response:
+        async def measure(request: Request) -> Response:
             try:
-                return web.Response(text=str(len(await read_body(request, MAX_BYTES, know))))
+                return text_response(str(len(await read_body(request, MAX_BYTES, know))))
             except (EtcdError, BodyTooLargeError) as error:
-                return web.Response(status=400, text=str(error))
+                return text_response(str(error), 400)
 
-        async def converse(request: web.Request) -> web.WebSocketResponse:
+        async def converse(request: Request) -> Response:
             opened = web.WebSocketResponse(max_msg_size=MAX_BYTES)
-            await opened.prepare(request)
-            async for each in opened:
-                await opened.send_str(str(len(each.data or "")))
-            return opened
 
-        app = new_application()
-        app.router.add_post("/", measure)
-        app.router.add_get("/", converse)
+            async def echo_lengths() -> None:
+                async for each in opened:
+                    await opened.send_str(str(len(each.data or "")))
+
+            return await serve_websocket(request, opened, echo_lengths)
+
+        app = Application(lambda each: (measure if each.method == "POST" else converse)(each))
         server = HttpServer(app, "measuring")
         await server.prepare()
         listener = bind_tcp("127.0.0.1", 0)

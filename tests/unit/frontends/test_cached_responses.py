@@ -9,13 +9,11 @@ import socket
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractContextManager, AsyncExitStack, asynccontextmanager
-from itertools import count
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
-from aiohttp import web
 
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import app as consul_app
@@ -26,8 +24,8 @@ from kvstore.extensions.eureka import app as eureka_app
 from kvstore.extensions.eureka import lists as eureka_lists
 from kvstore.extensions.ui.app import WebUi
 from kvstore.frontends.grpc.in_process import CallerInfo
+from kvstore.frontends.http.application import Application
 from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.messages import new_application
 from kvstore.frontends.http.server import HttpServer
 from kvstore.model import names
 from kvstore.model.instances import Instance, Status, encode
@@ -101,7 +99,6 @@ class Member:
         self.servers: list[HttpServer] = []
         self.root = ""
         """The token for writes."""
-        self._unique = count()
 
     async def read(self, target: Any, token: str = "", **headers: str) -> tuple[Any, ...]:
         """Returns everything that a client sees of a response, except its date."""
@@ -125,9 +122,9 @@ class Member:
         return body, {name: text for name, text in response.headers.items() if name != "Date"}
 
     async def read_uncached(self, target: Any, token: str) -> tuple[Any, ...]:
-        """Reads without using or changing the cache. A unique header avoids the HTTP fast path."""
+        """Reads without using or changing the cache."""
         with without_cache():
-            return await self.read(target, token, Unique=str(next(self._unique)))
+            return await self.read(target, token)
 
     async def call(self, method: str, request: Any, token: str) -> Any:
         caller = CallerInfo({"authorization": token} if token else {}, "", None)
@@ -150,17 +147,17 @@ class Member:
 async def serving(directory: Path) -> AsyncIterator[Member]:
     contexts = []
 
-    def make_app(context: ServerContext) -> web.Application:
+    def make_app(context: ServerContext) -> Application:
         contexts.append(context)
         return consul_app.make_app(context)
 
     async with http_frontends(directory, make_app) as frontends, AsyncExitStack() as stack:
         member = Member(frontends, contexts[0])
-        ui, ui_app = WebUi(member.context), new_application()
-        ui_app.router.add_get("/{path:.*}", ui.handle)
+        ui = WebUi(member.context)
+        ui_app = Application(ui.handle, cache=member.catalog.responses)
         stack.callback(ui.stop)
         for name, app in (("eureka", eureka_app.make_app(member.context)), ("api", ui_app)):
-            server = HttpServer(app)
+            server = HttpServer(app, name)
             await server.prepare()
             stack.push_async_callback(server.stop)
             listener = socket.create_server(("127.0.0.1", 0))
@@ -351,7 +348,7 @@ async def test_cached_responses_equal_uncached(
                 for target in (*PATHS, *CALLS):
                     await compare(member, target, changes.token)
         assert all(section.hits for section in member.catalog.responses.sections.values())
-        assert all(server.fast_path.served for server in member.servers)
+        assert all(server.site.served for server in member.servers)
 
 
 @pytest.mark.patches
@@ -376,13 +373,14 @@ async def test_change_rebuilds_only_what_it_affects(tmp_path: Path) -> None:
         collector = CatalogCollector(member.catalog)
         for number in range(3):
             await register("web", number, 1)
-        assert await misses_of_reading_web() == 5  # one per API, and Consul's rows
+        # One per API, Consul's rows, and the three responses with their HTTP headers.
+        assert await misses_of_reading_web() == 8
         await register("db", 0, 1)
         await member.put(b"unrelated", b"")
         assert await misses_of_reading_web() == 0
         await register("web", 1, 2)
         with mock.patch.object(service_rows, "json_item", wraps=service_rows.json_item) as render:
-            assert await misses_of_reading_web() == 5
+            assert await misses_of_reading_web() == 8
         assert render.call_count == 1
 
 
@@ -391,7 +389,8 @@ async def test_lookups_of_unknown_services_are_not_cached(tmp_path: Path) -> Non
     async with serving(tmp_path) as member:
         for path in ("/v1/health/service", "/v1/catalog/service", "/api/v1/find"):
             await member.read(f"{path}/unknown")
-        assert member.catalog.responses.size == 0
+        sections = member.catalog.responses.sections
+        assert not any(len(each) for name, each in sections.items() if not name.endswith("_port"))
 
 
 @on_loop

@@ -16,7 +16,6 @@ import pytest
 
 from kvstore.extensions.eureka import lists as eureka_lists
 from kvstore.extensions.ui.app import BASE, ROUTES
-from kvstore.frontends.http.authenticated_api import API
 from kvstore.model import names
 from kvstore.model.instances import Instance, encode
 from kvstore.pb.rpc_pb2 import AuthUserDeleteRequest
@@ -41,7 +40,7 @@ CONSUL_NAMES = {
 
 def api_of(member: Member, name: str) -> Any:
     server = member.frontends.servers["a"] if name == "consul" else member.servers[0]
-    return server._runner.app[API]
+    return server.app.handler.__self__
 
 
 def consul_targets(member: Member, session: str) -> Iterator[str]:
@@ -68,7 +67,7 @@ def ui_targets() -> Iterator[str]:
 def cache_hits(member: Member) -> int:
     servers = (member.frontends.servers["a"], *member.servers)
     sections = member.catalog.responses.sections.values()
-    return sum(each.fast_path.served for each in servers) + sum(each.hits for each in sections)
+    return sum(each.site.served for each in servers) + sum(each.hits for each in sections)
 
 
 async def fetch(member: Member, target: str, token: str, **headers: str) -> tuple[Any, ...]:

@@ -1,4 +1,4 @@
-"""Tests the HTTP fast path on in-memory connections, with aiohttp alone as the reference."""
+"""Tests the HTTP server on in-memory connections, with aiohttp alone as the reference."""
 
 from __future__ import annotations
 
@@ -6,13 +6,12 @@ import asyncio
 import gc
 import random
 import weakref
+from functools import partial
 from itertools import pairwise
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from aiohttp import web
 
 from kvstore.base.audit_events import CHANGE
 from kvstore.base.audit_notes import note_kind
@@ -21,9 +20,9 @@ from kvstore.extensions.audit.http_requests import audit_middleware
 from kvstore.extensions.tracing.http_requests import tracing_middleware
 from kvstore.extensions.tracing.requests import Sampler
 from kvstore.frontends.http import connection, server
+from kvstore.frontends.http.cached_responses import ADMITTED_UNSEEN, LIFETIME_S
 from kvstore.frontends.http.connection import PIPELINED_MAX
-from kvstore.frontends.http.messages import LINE_BYTES_MAX
-from kvstore.frontends.http.replays import ADMITTED_UNSEEN, ReplayCache
+from kvstore.frontends.http.request_line import LINE_BYTES_MAX
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.server.http import _EarlyConnection
 from kvstore.store.member.users import MEMBER
@@ -89,7 +88,7 @@ async def check_sequences(seeds: range) -> None:
             assert responses_in(sock.written) == await site.talk(requests, plain=True), seed
             assert writes == site.writes, seed
             assert sock.closed == (requests[-1] != VALUE), seed
-        assert site.fast.served > len(seeds)
+        assert site.shared.served > len(seeds)
 
 
 @on_loop
@@ -104,7 +103,7 @@ async def test_many_random_sequences() -> None:
 
 
 @on_loop
-async def test_replay_conditions() -> None:
+async def test_conditions_for_a_cached_response() -> None:
     async with serving_site() as site:
 
         async def handled(*chunks: bytes) -> int:
@@ -135,7 +134,7 @@ async def test_a_cached_read_waits_for_a_barrier_that_starts_after_it() -> None:
         await until_async(lambda: all(bodies(sock) == [b"1  None"] for sock in early))
         site.barriers[1].set_exception(EtcdError(Code.UNAVAILABLE, "no leader"))
         await until_async(lambda: all(sock.written for sock in failed))
-        assert site.fast.served == 3
+        assert site.shared.served == 3
         site.change()
         site.barriers[2].set_result(None)
         await until_async(lambda: all(bodies(sock) == [b"2  None"] for sock in late))
@@ -161,6 +160,7 @@ async def test_a_running_write_survives_pipelining_and_shutdown_but_not_its_clie
 
         stopped.feed(put(b"wait"))
         await until_async(lambda: site.waiting == 1)
+        asyncio.get_running_loop().call_soon(site.change)
         await site.server.stop()
         assert (bodies(stopped), bodies(lost)) == ([b"stored"] * 2, [])
         assert len(site.writes) == 6
@@ -188,7 +188,7 @@ async def test_a_client_that_does_not_read_gets_no_further_response() -> None:
         sock.protocol.pause_writing()
         sock.feed(VALUE * 3)
         await site.idle(sock)
-        assert site.fast.served == 0
+        assert site.shared.served == 0
         sock.protocol.resume_writing()
         await site.idle(sock)
         assert len(bodies(sock)) == 3
@@ -198,40 +198,24 @@ async def test_a_client_that_does_not_read_gets_no_further_response() -> None:
 async def test_unique_requests_do_not_fill_the_cache() -> None:
     async with serving_site() as site:
         await site.talk([get(f"/value?{n}") for n in range(ADMITTED_UNSEEN)])
-        size = site.fast.replays.size
+        size = site.cached_bytes
         await site.talk([get("/value?unique"), VALUE])
-        assert site.fast.replays.size == size
+        assert site.cached_bytes == size
         await site.talk([VALUE, VALUE])
-        assert site.fast.served == 1
+        assert site.shared.served == 1
 
 
 @pytest.mark.patches
 @on_loop
-async def test_size_limit_and_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.frontends.http.replays.REPLAYS_BYTES_MAX", 10_000)
+async def test_size_limit_and_lifetime(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.frontends.http.cached_responses.SECTION_BYTES_MAX", 10_000)
     async with serving_site() as site:
         await site.talk([get(f"/value?{n}") for n in range(10)])
-        assert 5000 < site.fast.replays.size <= 10_000
-        site.fast.replays.clear()
-        monkeypatch.setattr("kvstore.frontends.http.replays.SWEEP_S", 0.001)
-        await site.talk([VALUE])
-        await until_async(lambda: site.fast.replays.size == 0)
-
-
-@pytest.mark.patches
-@on_loop
-async def test_a_sweep_yields_to_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.frontends.http.replays.SWEEP_S", 0.001)
-    cache = ReplayCache()
-    for number in range(30_000):
-        replay: Any = SimpleNamespace(size=1, used=False)
-        cache.put((b"%d" % number, False, None), replay)
-    asyncio.get_running_loop().count_real_time()  # the loop below is never idle
-    sizes = set()
-    while cache.size:
-        sizes.add(cache.size)
-        await asyncio.sleep(0)
-    assert len(sizes) > 1
+        assert 5000 < site.cached_bytes <= 10_000
+        await site.talk([get("/value?9"), get("/value?0")])
+        assert site.shared.served == 1
+        await asyncio.sleep(LIFETIME_S)
+        assert site.cached_bytes == 0
 
 
 @on_loop
@@ -257,13 +241,12 @@ async def test_idle_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_pipelined_request_does_not_inherit_the_principal() -> None:
     seen = []
 
-    @web.middleware
-    async def log_in(request: web.Request, handler: Any) -> Any:
+    async def log_in(handler: Any, request: Any) -> Any:
         seen.append(PRINCIPAL.get())
         PRINCIPAL.set(MEMBER)
         return await handler(request)
 
-    async with serving_site(log_in) as site:
+    async with serving_site(lambda handler: partial(log_in, handler)) as site:
         await site.talk([put(b"a") * 2])
     assert seen == [None, None]
 
@@ -303,7 +286,7 @@ async def test_blocking_queries_share_one_handler() -> None:
     async with serving_site() as site:
         socks = await block(site, 50) + await block(site, 50)
         assert (site.handled, site.waiting) == (1, 1)
-        for sock in (socks.pop(0), socks.pop(0), socks.pop()):  # the first is the carrier
+        for sock in (socks.pop(0), socks.pop(0), socks.pop()):
             sock.lose()
             await settle(12)
         pipelining = socks.pop(5)
@@ -318,8 +301,73 @@ async def test_blocking_queries_share_one_handler() -> None:
         )
         assert all(responses_in(sock.written) == responses_in(socks[0].written) for sock in socks)
         assert bodies(pipelining) == [*bodies(socks[0]), b"2  None"]
-        assert site.handled == before + 1
-        assert not site.fast.waits.groups
+        assert site.handled == before + 2  # once for the wait, once for the pipelined request
+        assert not site.shared.waits.groups
+
+
+@on_loop
+async def test_followers_are_served_if_the_query_that_runs_the_handler_disconnects() -> None:
+    async with serving_site() as site:
+        *followers, last = await block(site, 3, get("/value?index=1&slow"))
+        before = site.handled
+        site.change()
+        await until_async(lambda: site.handled > before)
+        last.lose()
+        await until_async(lambda: all(sock.written for sock in followers))
+        assert [bodies(sock) for sock in (*followers, last)] == [[b"2  None"], [b"2  None"], []]
+        assert not site.shared.waits.groups
+
+
+@on_loop
+async def test_a_query_cannot_join_after_the_change() -> None:
+    async with serving_site() as site:
+        request = get("/value?index=1&slow")
+        early = await block(site, 2, request)
+        site.change()
+        await settle(12)
+        site.change()
+        (late,) = await block(site, 1, request)
+        await until_async(lambda: all(sock.written for sock in (*early, late)))
+        assert [bodies(sock) for sock in (*early, late)] == [[b"2  None"]] * 2 + [[b"3  None"]]
+
+
+@on_loop
+async def test_a_query_passes_the_barrier_before_it_joins_a_wait() -> None:
+    async with serving_site() as site:
+        request = get("/value?index=1&consistent")
+        await block(site, 1, request)
+        joining = await block(site, 2, request)
+        assert [len(group.queries) for group in site.shared.waits.groups] == [1, 2]
+        site.barriers[0].set_result(None)
+        await settle(12)
+        assert [len(group.queries) for group in site.shared.waits.groups] == [3]
+        site.change()
+        await until_async(lambda: all(bodies(sock) == [b"2  None"] for sock in joining))
+        assert (site.handled, len(site.barriers)) == (2, 1)
+
+
+@on_loop
+async def test_a_parked_query_has_no_task_and_leaves_nothing_behind() -> None:
+    async with serving_site() as site:
+        tasks = len(asyncio.all_tasks())
+        socks = await block(site, 3) + await block(site, 3, get("/value?index=1&alone"))
+        assert (len(asyncio.all_tasks()), site.waiting) == (tasks, 4)
+        for sock in socks:
+            sock.lose()
+        assert (site.waiting, site.shared.waits.groups) == (0, {})
+
+
+@on_loop
+async def test_a_wait_that_is_renewed_keeps_its_deadline() -> None:
+    async with serving_site() as site:
+        (sock,) = await block(site, 1, get("/value?index=1&short"))
+        await asyncio.sleep(0.03)
+        site.change()
+        site.version = 1  # the handler finds nothing new
+        await asyncio.sleep(0.015)
+        assert (site.handled, sock.written) == (2, b"")
+        await asyncio.sleep(0.01)
+        assert bodies(sock) == [b"1  None"]
 
 
 @on_loop
@@ -337,7 +385,7 @@ async def test_each_blocking_query_waits_for_its_own_timeout() -> None:
     async with serving_site() as site:
         waits = await asyncio.gather(*(seconds_blocked(site, n / 100) for n in range(5)))
         assert min(waits) > 0.045
-        assert not site.fast.waits.groups
+        assert not site.shared.waits.groups
 
 
 @on_loop
@@ -348,7 +396,7 @@ async def test_parked_queries_are_authorized_again() -> None:
         assert bodies((await block(site, 1))[0]) == [b"403"]
         site.change()
         await until_async(lambda: all(sock.written for sock in socks))
-        assert [bodies(sock) for sock in socks[1:]] == [[b"403"]] * 2
+        assert [bodies(sock) for sock in socks] == [[b"403"]] * 3
 
 
 @on_loop
@@ -372,22 +420,28 @@ async def test_sampled_requests_are_traced() -> None:
     sink, parent = Sink(), f"00-{'1' * 32}-{'2' * 16}-0"
     async with serving_site(tracing_middleware(Sampler(0, sink))) as site:
         await site.talk([VALUE, *(get("/value", f"traceparent: {parent}{n}") for n in (0, 1, 0))])
-        assert (sink, site.fast.served) == ([parent + "1"], 2)
+        assert (sink, site.shared.served) == ([parent + "1"], 2)
         await site.talk([put(b"a", f"traceparent: {parent}{n}") for n in (0, 1, 0)])
-        assert (sink, site.fast.served) == ([parent + "1"] * 2, 2)
+        assert (sink, site.shared.served) == ([parent + "1"] * 2, 2)
+        (sock,) = await block(site, 1, get("/value?index=1", f"traceparent: {parent}1"))
+        assert len(sink) == 2
+        site.change()
+        await site.idle(sock)
+        assert (bodies(sock), len(sink)) == ([b"2  None"], 3)
 
 
 @on_loop
 async def test_audited_requests_are_recorded_every_time() -> None:
-    @web.middleware
-    async def mark(request: web.Request, handler: Any) -> Any:
+    async def mark(handler: Any, request: Any) -> Any:
         note_kind(CHANGE if "audited" in request.query else None)
         return await handler(request)
 
     log = Mock()
-    async with serving_site(audit_middleware(log, Mock()), mark) as site:
+    async with serving_site(
+        audit_middleware(log, Mock()), lambda each: partial(mark, each)
+    ) as site:
         await site.talk([VALUE, get("/value?audited"), get("/value", "Token: bad")] * 2)
-        assert (log.record.call_count, site.fast.served) == (4, 1)
+        assert (log.record.call_count, site.shared.served) == (4, 1)
 
 
 @on_loop
@@ -395,7 +449,7 @@ async def test_audited_writes_are_recorded_every_time() -> None:
     log = Mock()
     async with serving_site(audit_middleware(log, Mock())) as site:
         await site.talk([put(b"a")] * 3)
-        assert (log.record.call_count, site.fast.served) == (3, 0)
+        assert (log.record.call_count, site.shared.served) == (3, 0)
 
 
 @on_loop

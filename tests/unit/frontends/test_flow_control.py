@@ -12,13 +12,17 @@ from unittest.mock import Mock
 
 import pytest
 import uvloop
-from aiohttp import web
 
 from kvstore.base.memory import MEMORY
 from kvstore.frontends.http import flow_control
-from kvstore.frontends.http.fast_path import exchange_of, offer
+from kvstore.frontends.http.application import Application
 from kvstore.frontends.http.flow_control import RESPONSE_BUDGET, FlowControl
-from kvstore.frontends.http.messages import new_application, start_stream
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import (
+    Dependencies,
+    Response,
+)
+from kvstore.frontends.http.router import Router
 from kvstore.frontends.http.server import HttpServer
 from tests.support.event_loops import on_loop
 from tests.support.in_process.fast_path import get
@@ -37,23 +41,19 @@ def run(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Run:
     return lambda test: request.param(asyncio.wait_for(test, 60))
 
 
-async def shared(request: web.Request) -> web.Response:
-    if exchange := exchange_of(request):
-        exchange.is_authorized = lambda: True
-    offer(request, lambda: "replayed" in request.query)
-    return web.Response(body=BODY)
+async def shared(request: Request) -> Response:
+    request.is_authorized = lambda: True
+    return Response(BODY, dependencies=Dependencies(lambda: "replayed" in request.query))
 
 
-async def own(_request: web.Request) -> web.Response:
-    return web.Response(body=bytearray(BODY))
+async def own(_request: Request) -> Response:
+    return Response(body=bytearray(BODY))
 
 
-async def streamed(request: web.Request) -> web.StreamResponse:
-    response, source = web.StreamResponse(), bytearray(BODY)
-    response.content_length = len(source)
-    write = await start_stream(request, response)
-    assert isinstance(request.transport, FlowControl)
-    request.transport.source_bytes = len(source)
+async def streamed(request: Request) -> Response:
+    response, source = Response(), bytearray(BODY)
+    write = request.start_stream(response, len(source))
+    request.channel.transport.source_bytes = len(source)
     for start in range(0, len(source), 32_768):
         await write(source[start : start + 32_768])
     return response
@@ -93,8 +93,8 @@ async def serving() -> AsyncIterator[Callable[..., Client]]:
     """Yields a function that sends requests on a new connection to one of two servers."""
     servers, addresses = [], []
     for _ in range(2):
-        app = new_application()
-        app.add_routes(web.get(f"/{each.__name__}", each) for each in (shared, own, streamed))
+        router = Router((f"/{each.__name__}", each) for each in (shared, own, streamed))
+        app = Application(router.handle)
         servers.append(server := HttpServer(app))
         listener = socket.create_server(("127.0.0.1", 0))
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65_536)

@@ -10,14 +10,21 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from aiohttp import web
 
 from kvstore.base.memory import MEMORY
 from kvstore.frontends.grpc.http2 import frames, limits
 from kvstore.frontends.grpc.http2.errors import ErrorCode
+from kvstore.frontends.http.application import Application
 from kvstore.frontends.http.half_close import rule_out_disconnect
-from kvstore.frontends.http.messages import make_response, new_application, start_stream
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import (
+    Response,
+    header_lines,
+    text_response,
+)
+from kvstore.frontends.http.router import Router
 from kvstore.frontends.http.server import HttpServer
+from kvstore.frontends.http.wait import Wait
 from kvstore.server.http import _EarlyConnection
 from tests.support.time_limits import until, within_s
 from tests.unit.frontends.grpc.http2.raw import PATH, Headers, Raw, frame, message
@@ -38,69 +45,78 @@ class App:
         """If it is set, streams wait in it as they do during startup."""
         self.cancelled: Future[bool] = Future()
         self.go = asyncio.Event()
-        application = new_application()
-        for name in ("echo", "lines", "wait", "late", "torn", "short", "fail", "status", "lock"):
-            application.router.add_route("*", f"/{name}", getattr(self, name))
-        self.server = HttpServer(application)
+        self.wakes: list[Any] = []
+        names = "echo", "lines", "wait", "late", "torn", "short", "fail", "status", "lock", "parked"
+        router = Router((f"/{name}", getattr(self, name)) for name in names)
+        self.server = HttpServer(Application(router.handle))
 
-    async def echo(self, request: web.Request) -> web.Response:
-        self.seen = dict(request.headers) | {"method": request.method, "url": request.raw_path}
+    async def echo(self, request: Request) -> Response:
+        self.seen = dict(request.headers) | {"method": request.method, "url": request.line.target}
         self.bodies.append(await _body(request))
-        return web.Response(body=self.bodies[-1], headers={"X-Kind": "echo"})
+        return Response(body=self.bodies[-1], headers={"X-Kind": "echo"})
 
-    async def lines(self, request: web.Request) -> web.StreamResponse:
+    async def lines(self, request: Request) -> Response:
         """Echoes each chunk of the body as it is received, without a content length."""
-        response = web.StreamResponse()
-        write = await start_stream(request, response)
+        response = Response()
+        write = request.start_stream(response)
         async for piece in _pieces(request):
             await write(piece)
         return response
 
-    async def wait(self, _request: web.Request) -> web.Response:
+    async def wait(self, _request: Request) -> Response:
         try:
             await asyncio.sleep(60)
         except asyncio.CancelledError:
             self.cancelled.set_result(True)
             raise
-        return web.Response()
+        return Response()
 
-    async def late(self, request: web.Request) -> web.Response:
+    async def late(self, request: Request) -> Response:
         """Reads the body only after `go` is set."""
         await self.go.wait()
-        return web.Response(text=str(len(await _body(request))))
+        return text_response(str(len(await _body(request))))
 
-    async def torn(self, request: web.Request) -> web.StreamResponse:
-        response = web.StreamResponse()
-        write = await start_stream(request, response)
+    async def torn(self, request: Request) -> Response:
+        response = Response()
+        write = request.start_stream(response)
         await write(b"half")
-        assert request.transport is not None
-        request.transport.close()
+        request.channel.transport.close()
         return response
 
-    async def short(self, request: web.Request) -> web.StreamResponse:
-        response = web.StreamResponse(headers={"Content-Length": "10"})
-        await (await start_stream(request, response))(b"half")
+    async def short(self, request: Request) -> Response:
+        response = Response()
+        await request.start_stream(response, 10)(b"half")
         return response
 
-    async def fail(self, request: web.Request) -> web.StreamResponse:
-        await (await start_stream(request, web.StreamResponse()))(b"half")
-        raise web.HTTPConflict
+    async def fail(self, request: Request) -> Response:
+        await request.start_stream(Response())(b"half")
+        raise TimeoutError
 
-    async def status(self, request: web.Request) -> web.Response:
+    async def status(self, request: Request) -> Response:
         status = int(request.query["is"])
-        return make_response(request, status, {"X-A": "1"}, b"text", "\r\nX-B: 2: 3")
+        return Response(b"text", status, {"X-A": "1"}, header_lines({"X-B": "2: 3"}))
 
-    async def lock(self, request: web.Request) -> web.Response:
+    async def parked(self, request: Request) -> Response | Wait:
+        """Waits for the number of seconds in `?wait`, or for a call of one of `wakes`."""
+        if request.wait_end is not None:
+            return text_response(request.wait_end.name)
+        return Wait(self._subscribe, lambda: float(request.query["wait"]), is_shared=True)
+
+    def _subscribe(self, wake: Any) -> Any:
+        self.wakes.append(wake)
+        return lambda: self.wakes.remove(wake)
+
+    async def lock(self, request: Request) -> Response:
         await _body(request)
         await rule_out_disconnect(request)
-        return web.Response(text=str(request.transport.has_eof))
+        return text_response(str(request.channel.transport.has_eof))
 
 
-async def _body(request: web.Request) -> bytes:
+async def _body(request: Request) -> bytes:
     return b"".join([piece async for piece in _pieces(request)])
 
 
-async def _pieces(request: web.Request) -> AsyncIterator[bytes]:
+async def _pieces(request: Request) -> AsyncIterator[bytes]:
     while piece := await request.content.readany():
         yield piece
 
@@ -245,6 +261,24 @@ def test_responses_equal_those_over_http1(server: Running, method: str) -> None:
             headers, received, _ = raw.response(stream_id)
             assert headers == expected | {":status": str(response.status), "date": headers["date"]}
             assert received == expected_body
+
+
+def test_a_parked_query_ends_with_a_timeout_a_change_or_a_disconnect(
+    server: Running, app: App
+) -> None:
+    async def change() -> None:
+        app.wakes[0](None)
+
+    with Raw(server.target) as raw:
+        raw.send(raw.headers(1, plain("/parked?wait=0.01", "GET"), ENDED))
+        assert raw.response(1)[1] == b"TIMEOUT"
+        raw.send(raw.headers(3, plain("/parked?wait=600", "GET"), ENDED))
+        until(lambda: app.wakes)
+        server.thread.run(change())
+        assert raw.response(3)[1] == b"CHANGE"
+        raw.send(raw.headers(5, plain("/parked?wait=600", "GET"), ENDED))
+        until(lambda: app.wakes)
+    until(lambda: not app.wakes)
 
 
 @pytest.mark.patches

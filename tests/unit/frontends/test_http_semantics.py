@@ -77,7 +77,7 @@ async def test_a_token_after_a_bare_line_feed_is_part_of_the_cache_key():
     good = get("/value", "X-Request-Id: 1", "Token: good").replace(b"\r", b"")
     async with serving_site() as site:
         found = await site.talk([good, good, good.replace(b"good", b"bad")])
-        assert ([each[0] for each in found], site.fast.served) == ([b"200", b"200", b"403"], 1)
+        assert ([each[0] for each in found], site.shared.served) == ([b"200", b"200", b"403"], 1)
 
 
 @on_loop

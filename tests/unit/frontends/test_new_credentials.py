@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
 import aiohttp
 import pytest
-from aiohttp import web
 
 from kvstore.errors import INVALID_AUTH_TOKEN, PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.audit.http_requests import audit_middleware
@@ -19,9 +19,8 @@ from kvstore.extensions.consul import app as consul_app
 from kvstore.extensions.eureka import app as eureka_app
 from kvstore.extensions.ui.app import WebUi
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.frontends.http.application import Application
 from kvstore.frontends.http.context import ServerContext
-from kvstore.frontends.http.messages import new_application
-from kvstore.frontends.http.server import PORT
 from kvstore.pb import registry_pb2, rpc_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.security.tokens import new_secret
@@ -189,10 +188,8 @@ async def test_jwt_of_a_new_user(tmp_path: Path) -> None:
         cluster.nodes["b"].users.permit_range(principal, b"k", b"")
 
 
-def ui_app(context: ServerContext) -> web.Application:
-    app = new_application()
-    app.router.add_route("*", "/{path:.*}", WebUi(context).handle)
-    return app
+def ui_app(context: ServerContext) -> Application:
+    return Application(WebUi(context).handle)
 
 
 @pytest.mark.parametrize(
@@ -244,11 +241,9 @@ async def test_a_write_that_succeeds_after_catching_up_is_audited_as_such(
 ) -> None:
     log = Mock()
 
-    def audited_app(context: ServerContext) -> web.Application:
+    def audited_app(context: ServerContext) -> Application:
         app = consul_app.make_app(context)
-        app[PORT] = "consul"
-        app.middlewares.append(audit_middleware(log, Mock()))
-        return app
+        return replace(app, middlewares=[*app.middlewares, audit_middleware(log, Mock())])
 
     async with secured(tmp_path, audited_app, "ab") as cluster:
         headers = {"X-Consul-Token": await cluster.users.long_lived_token("al")}

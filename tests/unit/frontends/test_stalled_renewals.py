@@ -16,7 +16,8 @@ from kvstore.extensions.consul import limits as consul_limits
 from kvstore.extensions.eureka import app as eureka
 from kvstore.extensions.ui.mount import WebUiMount
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
-from kvstore.frontends.http.messages import new_application
+from kvstore.frontends.http.application import Application
+from kvstore.frontends.http.router import Router
 from kvstore.pb import registry_pb2, rpc_pb2
 from kvstore.store.statemachine import MEMBER
 from kvstore.store.statemachine.command import CommandKind
@@ -228,10 +229,7 @@ async def native_renewals(client):
 
 
 def make_native_app(context):
-    app = new_application()
-    for path, handler in WebUiMount(context).handlers:
-        app.router.add_route("*", path, handler)
-    return app
+    return Application(Router(WebUiMount(context).handlers).handle)
 
 
 every_api = pytest.mark.parametrize(

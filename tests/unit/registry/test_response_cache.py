@@ -158,3 +158,14 @@ async def test_a_value_that_is_not_freed_yet_is_never_used(clear: bool) -> None:
     assert (set(await early), set(await late)) == ({"old"}, {"new"})
     await until_async(lambda: len(section) == 599)
     assert {section.get(number) for number in range(-499, 100)} == {"new"}
+
+
+def test_a_section_with_a_limit_evicts_only_its_own_oldest_values() -> None:
+    cache = ResponseCache(1_000_000)
+    other, limited = cache.section("other"), cache.section("limited", 25_000)
+    other.put("kept", 1, 10_000, ())
+    for key in "abc":
+        limited.put(key, 1, 10_000, ())
+    assert [limited.get(key) for key in "abc"] + [other.get("kept")] == [None, 1, 1, 1]
+    limited.drop("b")
+    assert (len(limited), cache.size) == (1, limited.size + other.size)

@@ -23,13 +23,14 @@ from kvstore.extensions.consul.catalog.lookups import serialize
 from kvstore.extensions.consul.catalog.view import ConsulView
 from kvstore.extensions.consul.http.body_fields import ACL_CHECK, ACL_RECORDS, read
 from kvstore.extensions.consul.http.consistency import confirm_read
+from kvstore.extensions.consul.http.long_poll import subscription
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, Handler
 from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, prefix_end
 from kvstore.extensions.consul.model.services import instance_of
 from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.interface import ServerContext, Wait, WaitEnd
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.interface import (
     DEFAULT_NAMESPACE,
@@ -57,7 +58,7 @@ class AclEndpoints:
         self._users = context.member.users
         self._authorizer = Authorizer(context)
         self._store = AclStore(context.member, context.datacenter)
-        self.change_index = ChangeIndex()
+        self._change_index = ChangeIndex()
         context.authenticator.subscribers.append(self._on_change)
         routes: dict[tuple[str, str], Handler] = {
             ("GET", "acl/token/self"): self._self,
@@ -79,22 +80,23 @@ class AclEndpoints:
         }
 
     def _on_change(self) -> None:
-        self.change_index.advance((_TOPIC,), self._revision)
+        self._change_index.advance((_TOPIC,), self._revision)
 
     @property
     def _revision(self) -> int:
         return self._users.state.acl.revision
 
-    async def _if_enabled(self, handler: Handler, req: ConsulRequest) -> ConsulResult:
+    async def _if_enabled(self, handler: Handler, req: ConsulRequest) -> ConsulResult | Wait:
         """Calls a handler on a current state, after the wait of a blocking query."""
         if not self._users.state.enabled:
             await self._users.try_catch_up()
         if self._users.state.enabled:
-            await confirm_read(self._context.member, req)
-            if req.index >= self._revision and req.request.method == "GET":
-                changed = await self.change_index.wait(_TOPIC, req.index, req.wait_s)
-                if not (changed or self.change_index.closed):
-                    await confirm_read(self._context.member, req)
+            wait_end = req.request.wait_end
+            if wait_end is None or wait_end is WaitEnd.TIMEOUT:
+                await confirm_read(self._context.member, req)
+            blocks = wait_end is None and req.index > 0 and req.request.method == "GET"
+            if blocks and req.index >= self._revision:
+                return req.wait(subscription(partial(self._change_index.wait, _TOPIC, req.index)))
         await req.authenticate(self._context.authenticator)
         if not self._users.state.enabled:
             raise ApiError(

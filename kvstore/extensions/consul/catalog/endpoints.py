@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
@@ -39,11 +39,12 @@ from kvstore.extensions.consul.http.body_fields import (
 )
 from kvstore.extensions.consul.http.forwarding import WrongDatacenterError
 from kvstore.extensions.consul.http.request import ConsulRequest
-from kvstore.extensions.consul.http.response import ConsulResult, SharedBody, server_error
+from kvstore.extensions.consul.http.response import ConsulResult, Handler, SharedBody, server_error
 from kvstore.extensions.consul.http.row_filter import filter_of
 from kvstore.extensions.consul.model.instance_data import is_agent_managed
 from kvstore.extensions.consul.model.services import instance_of, tags_of
 from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.interface import Wait
 from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
 from kvstore.model.instances import Instance
 from kvstore.model.interface import (
@@ -66,9 +67,7 @@ class CatalogEndpoints:
         self._view = reader.view
         self._reader = reader
         self._registrar = registrar
-        self.routes: Mapping[
-            tuple[str, str], Callable[[ConsulRequest], Awaitable[ConsulResult]]
-        ] = {
+        self.routes: Mapping[tuple[str, str], Handler] = {
             ("PUT", "catalog/register"): self._register,
             ("PUT", "catalog/deregister"): self._deregister,
             ("GET", "catalog/services"): self._services,
@@ -80,7 +79,7 @@ class CatalogEndpoints:
 
     # ---- reads ---------------------------------------------------------------------------
 
-    async def _services(self, req: ConsulRequest) -> ConsulResult:
+    async def _services(self, req: ConsulRequest) -> ConsulResult | Wait:
         """Lists service names with their tags. With `filter` or `node-meta`, only matching
         instances contribute names and tags."""
         predicate = await filter_of(req, filtering.SERVICE_NAMES)
@@ -126,11 +125,11 @@ class CatalogEndpoints:
             lambda: EVERYTHING if filtered or rules_of(req.permissions) else (SERVICES,),
         )
 
-    async def _service(self, req: ConsulRequest) -> ConsulResult:
+    async def _service(self, req: ConsulRequest) -> ConsulResult | Wait:
         predicate = await filter_of(req, filtering.CATALOG_SERVICE)
         return await self._reader.service_query(req, "catalog", predicate)
 
-    async def _nodes(self, req: ConsulRequest) -> ConsulResult:
+    async def _nodes(self, req: ConsulRequest) -> ConsulResult | Wait:
         predicate = await filter_of(req, filtering.NODES)
 
         async def build() -> SharedBody:
@@ -156,7 +155,7 @@ class CatalogEndpoints:
             lambda: (NODES,) if req.permissions is None or req.permissions.rules else EVERYTHING,
         )
 
-    async def _node(self, as_list: bool, req: ConsulRequest) -> ConsulResult:
+    async def _node(self, as_list: bool, req: ConsulRequest) -> ConsulResult | Wait:
         """Returns a node with its services, in a list or by ID, if the client may read it."""
 
         async def build() -> dict[str, Any] | None:

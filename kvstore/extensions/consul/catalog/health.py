@@ -22,6 +22,7 @@ from kvstore.extensions.consul.http.filtering import CHECKS, HEALTH_SERVICE
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, SharedBody
 from kvstore.extensions.consul.http.row_filter import RowFilter, filter_of
+from kvstore.frontends.http.interface import Wait
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.registry.interface import ANY_UNREPORTED
 
@@ -45,13 +46,13 @@ class HealthEndpoints:
             ("GET", "catalog/connect/"): self._none,
         }
 
-    async def _service(self, req: ConsulRequest) -> ConsulResult:
+    async def _service(self, req: ConsulRequest) -> ConsulResult | Wait:
         predicate = await filter_of(req, HEALTH_SERVICE)
         return await self._reader.service_query(
             req, "health", predicate, passing=req.flag("passing")
         )
 
-    async def _checks(self, req: ConsulRequest) -> ConsulResult:
+    async def _checks(self, req: ConsulRequest) -> ConsulResult | Wait:
         predicate = await filter_of(req, CHECKS)
         service = requested_service(req)
 
@@ -70,7 +71,7 @@ class HealthEndpoints:
             partial(self._reader.service_bytes, service),
         )
 
-    async def _node(self, req: ConsulRequest) -> ConsulResult:
+    async def _node(self, req: ConsulRequest) -> ConsulResult | Wait:
         req.require_name("node name")
         predicate = await filter_of(req, CHECKS)
 
@@ -86,7 +87,7 @@ class HealthEndpoints:
             partial(self._reader.node_bytes, req.name),
         )
 
-    async def _state(self, req: ConsulRequest) -> ConsulResult:
+    async def _state(self, req: ConsulRequest) -> ConsulResult | Wait:
         state = req.require_name("check state")
         predicate = await filter_of(req, CHECKS)
 
@@ -134,7 +135,7 @@ class HealthEndpoints:
                 parts.append(part)
         return await joined(parts, pretty=pretty)
 
-    async def _none(self, req: ConsulRequest) -> ConsulResult:
+    async def _none(self, req: ConsulRequest) -> ConsulResult | Wait:
         async def build() -> list[Row]:
             return []
 

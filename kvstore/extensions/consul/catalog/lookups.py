@@ -46,12 +46,13 @@ from kvstore.extensions.consul.catalog.view import (
 )
 from kvstore.extensions.consul.http.consistency import may_be_stale
 from kvstore.extensions.consul.http.filtering import Predicate
+from kvstore.extensions.consul.http.long_poll import subscription
 from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.http.response import ConsulResult, SharedBody, json_body
 from kvstore.extensions.consul.http.row_filter import RowFilter
 from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.services import service_id_of
-from kvstore.frontends.http.interface import ServerContext, exchange_of
+from kvstore.frontends.http.interface import ReadBarrier, ServerContext, Wait, WaitEnd
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import Instance
 from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, label_of, standby_rule
@@ -302,23 +303,21 @@ class ServiceReader:
             return partial(may_be_stale, self._context.member, req.max_stale_s)
         return (lambda: False) if req.has("consistent") else self._is_confirmed
 
-    async def _wait(self, req: ConsulRequest, topic: Topic) -> int:
-        """Returns the topic's index. If the client's is current, first blocks until a change or the
-        timeout."""
-        change_index = self.view.change_index
-        if req.index:
+    async def _index_or_wait(self, req: ConsulRequest, topic: Topic) -> int | Wait:
+        """Returns the topic's index, or the wait for a change if the client's index is current."""
+        change_index, request = self.view.change_index, req.request
+        if req.index and request.may_wait:
             await self.view.settle()
-        if not req.index or change_index.index(topic) > req.index:
-            await self.catch_up(req)
-            return change_index.index(topic)
-        with req.blocking() as seconds:
-            await change_index.wait(topic, req.index, seconds)
+            if change_index.index(topic) <= req.index:
+                changed = subscription(partial(change_index.wait, topic, req.index))
+                return req.wait(changed, is_shared=req.text("near") != "_agent")
         # Catching up follows the wait, so that it also covers the queries that have joined it.
         # A member that is shutting down releases them without a leader.
-        if not change_index.closed:
+        if request.wait_end is not WaitEnd.SHUTDOWN:
             await self.catch_up(req)
-        await req.authenticate(self._context.authenticator)
-        await self._settle(req)
+        if request.wait_end is not None:
+            await req.authenticate(self._context.authenticator)
+            await self._settle(req)
         return change_index.index(topic)
 
     async def blocking_query(
@@ -328,13 +327,17 @@ class ServiceReader:
         build: BuildValue,
         depends_on: Callable[[], Sequence[Hashable]] = lambda: EVERYTHING,
         source_bytes: Callable[[], int] | None = None,
-    ) -> ConsulResult:
-        """Returns the response for a topic, blocking if the client's index is current. `depends_on`
-        returns the cache dependencies of what `build` reads, and `source_bytes` the size of the
-        instances that it shows. By default, it summarizes the whole catalog."""
+    ) -> ConsulResult | Wait:
+        """Returns the response for a topic, or a wait if the client's index is current.
+
+        `depends_on` returns the cache dependencies of what `build` reads, and `source_bytes` the
+        size of the instances that it shows. By default, it summarizes the whole catalog.
+        """
         if req.permissions is not None and req.permissions.rules is None:
             topic = USER_TOPICS.get(topic, topic)
-        index = await self._wait(req, topic)
+        index = await self._index_or_wait(req, topic)
+        if isinstance(index, Wait):
+            return index
         query = req.request.query
         key = (
             req.request.path,
@@ -360,8 +363,9 @@ class ServiceReader:
         body: SharedBody,
         is_cached: Callable[[], bool],
     ) -> ConsulResult:
-        """Returns a result that the HTTP fast path may repeat until its body or index changes."""
-        if req.text("near") == "_agent":  # depends on the client's address
+        """Returns a result that the server may cache until its body or index changes."""
+        # With ?near=_agent, the response depends on the client's address.
+        if not req.request.is_repeated or req.text("near") == "_agent":
             return ConsulResult(body=body, index=index)
 
         def is_current() -> bool:
@@ -373,7 +377,7 @@ class ServiceReader:
 
         result = ConsulResult(body=body, index=index, is_current=is_current)
         if req.max_stale_s < math.inf:
-            result.barrier, result.skips_barrier = self._catalog.catch_up, self._skips_leader(req)
+            result.barrier = ReadBarrier(self._catalog.catch_up, self._skips_leader(req))
         return result
 
     @staticmethod
@@ -406,7 +410,7 @@ class ServiceReader:
         predicate: RowFilter | None,
         *,
         passing: bool = False,
-    ) -> ConsulResult:
+    ) -> ConsulResult | Wait:
         """Like `blocking_query`, for the "health" or "catalog" rows of the requested service."""
         service = requested_service(req)
         query = ServiceQuery(
@@ -420,14 +424,16 @@ class ServiceReader:
             req.has("pretty"),
         )
         topic = topic_of(endpoint, service.service)
-        index = await self._wait(req, topic)
+        index = await self._index_or_wait(req, topic)
+        if isinstance(index, Wait):
+            return index
         if (rules := rules_of(req.permissions)) is not None:
             query = query._replace(rules=rules)
         elif not may_read(req.permissions, service):
             empty = SharedBody(json_list((), pretty=query.pretty))
             return self._result(req, topic, index, empty, lambda: True)
         # Filters vary without bound, so a filtered body is cached once its request is repeated.
-        caches = predicate is None or exchange_of(req.request) is not None
+        caches = predicate is None or req.request.is_repeated or req.index > 0
         body = self._cache.get(query) or await self._render(query, predicate, caches=caches)
         return self._result(req, topic, index, body, self._cache.validator(query, body))
 

@@ -7,11 +7,12 @@ after the request timeout.
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Final
 
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.consul.http.request import ConsulRequest
-from kvstore.extensions.consul.http.response import ConsulResult, Handler
+from kvstore.frontends.http.interface import Subscribe, Unsubscribe, Wait, Wake
 from kvstore.store.member.interface import Member
 
 NO_CLUSTER_LEADER: Final = "No cluster leader"
@@ -38,27 +39,21 @@ class BlockedReads:
 
     def __init__(self, member: Member) -> None:
         self._member = member
-        self._blocked: dict[asyncio.Timeout, float] = {}
-        """The timeout that interrupts each query, and the query's `max_stale_s`."""
-        self._failure: EtcdError | None = None
-        """The error of the last probe, if it has failed."""
+        self._blocked: dict[Wake, float] = {}
+        """The function that ends each wait, and the `max_stale_s` of its queries."""
 
-    async def serve(self, handler: Handler, req: ConsulRequest) -> ConsulResult:
-        """Runs the handler of a blocking query. Raises EtcdError if a probe fails meanwhile."""
-        interruption = asyncio.timeout(None)
-        try:
-            async with interruption:
-                self._blocked[interruption] = req.max_stale_s
-                if self._failure is not None:
-                    # Otherwise, queries that share a wait would fail one by one, a probe apart.
-                    await confirm_read(self._member, req)
-                return await handler(req)
-        except TimeoutError:
-            if not interruption.expired() or (failure := self._failure) is None:
-                raise
-            raise EtcdError(failure.code, failure.message) from None
-        finally:
-            self._blocked.pop(interruption, None)
+    def guard(self, wait: Wait, max_stale_s: float) -> Wait:
+        """Returns a wait that also ends, with an error, if a probe fails."""
+        subscribe = partial(self._subscribe, wait.subscribe, max_stale_s)
+        return Wait(subscribe, wait.draw_timeout_s, wait.is_shared, wait.barrier)
+
+    def _subscribe(self, subscribe: Subscribe, max_stale_s: float, wake: Wake) -> Unsubscribe:
+        self._blocked[wake] = max_stale_s
+        return partial(self._unsubscribe, subscribe(wake), wake)
+
+    def _unsubscribe(self, unsubscribe: Unsubscribe, wake: Wake) -> None:
+        del self._blocked[wake]
+        unsubscribe()
 
     async def run(self) -> None:
         """Probes the leader once per election timeout while queries are blocked."""
@@ -69,14 +64,6 @@ class BlockedReads:
                     await self._member.linearize()
             except EtcdError as error:
                 detach(error)
-                self._failure = error
-                self._interrupt()
-            else:
-                self._failure = None
-
-    def _interrupt(self) -> None:
-        now = asyncio.get_running_loop().time()
-        for interruption, max_stale_s in list(self._blocked.items()):
-            if not may_be_stale(self._member, max_stale_s):
-                del self._blocked[interruption]
-                interruption.reschedule(now)
+                for wake, max_stale_s in self._blocked.items():
+                    if not may_be_stale(self._member, max_stale_s):
+                        wake(error)

@@ -11,8 +11,6 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import unquote
 
-from aiohttp import web
-
 from kvstore.base.audit_notes import note
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.federation.connection import BadResponseError, Connection
@@ -21,7 +19,11 @@ from kvstore.extensions.consul.federation.remote import DatacenterUnreachableErr
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import ServerContext, start_stream
+from kvstore.frontends.http.interface import (
+    Request,
+    Response,
+    ServerContext,
+)
 
 FORWARDED_BY_HEADER: Final = "X-Kvstore-Passed-By"
 """Header listing the datacenters that have forwarded the request."""
@@ -64,7 +66,7 @@ class DatacenterForwarder:
         """Returns whether `datacenter` is the local one or a configured remote."""
         return datacenter == self._own or datacenter in self._remotes
 
-    def target_of(self, request: web.Request, path: str) -> RemoteDatacenter | None:
+    def target_of(self, request: Request, path: str) -> RemoteDatacenter | None:
         """Returns the datacenter to forward `/v1/<path>` to, or None to serve it locally."""
         if not self._remotes or not path or unquote(path).startswith("agent/"):
             return None
@@ -72,18 +74,18 @@ class DatacenterForwarder:
 
     async def forward_to_named(
         self, redirect: WrongDatacenterError, req: ConsulRequest
-    ) -> web.StreamResponse:
+    ) -> Response:
         """Forwards a request to the datacenter named in its body."""
         remote = self._remotes.get(redirect.datacenter)
         if remote is None:
             raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
         return await self.forward(remote, req)
 
-    async def forward(self, remote: RemoteDatacenter, req: ConsulRequest) -> web.StreamResponse:
+    async def forward(self, remote: RemoteDatacenter, req: ConsulRequest) -> Response:
         """Forwards a request and streams back the response."""
         note(forwarded=True)
         request = req.request
-        path = unquote(request.raw_path.partition("?")[0])
+        path = unquote(request.line.target.partition("?")[0])
         if {".", ".."} & set(path.split("/")):
             # A proxy in front of the remote datacenter could resolve this to a path outside the
             # API.
@@ -104,7 +106,7 @@ class DatacenterForwarder:
         try:
             async with remote.request(
                 request.method,
-                request.raw_path,
+                request.line.target,
                 headers,
                 body,
                 timeout_s=waits_s + limits.RESPONSE_TIMEOUT_S,
@@ -136,22 +138,19 @@ def relayed_headers(headers: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-async def relay_response(request: web.Request, connection: Connection) -> web.StreamResponse:
+async def relay_response(request: Request, connection: Connection) -> Response:
     """Streams the remote response to the client. Raises `BadResponseError` only before the headers
     are sent."""
     status, remote_headers = await connection.head()
-    response = web.StreamResponse(status=status, headers=relayed_headers(remote_headers))
+    response = Response(status=status, headers=relayed_headers(remote_headers))
     length = remote_headers.get("content-length")
-    if length is not None:
-        response.content_length = int(length)
     chunk = await connection.read_chunk()
-    write = await start_stream(request, response)
+    write = request.start_stream(response, None if length is None else int(length))
     try:
         while chunk:
             await write(chunk)
             chunk = await connection.read_chunk()
     except OSError:
         # Abort, so that the client does not treat a truncated body as complete.
-        if request.transport is not None:
-            request.transport.abort()
+        request.channel.transport.abort()
     return response

@@ -1,23 +1,25 @@
-"""Long polling: requests wait for a change or a timeout.
+"""Futures that wait for the index of a value to increase.
 
-Each watched value has an index that increases with every change, and a request passes the last
-index that it saw. A woken request writes its response immediately, so when thousands wait for the
-same change they are woken in batches, one batch per event loop iteration. Each wait uses a single
-coroutine to save memory.
+Tasks await them, and `subscription` passes one to the HTTP server, which parks the requests. When
+thousands wait for the same change, they are resolved in batches, one per event loop iteration.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+
+from kvstore.frontends.http.interface import Subscribe, Unsubscribe, Wake
 
 type Waiter = "asyncio.Future[bool]"
 """Resolves to True on a change and to False on timeout."""
 
 
 class BatchWaker:
-    """Wakes waiting requests, a limited number per event loop iteration."""
+    """Wakes waiters, a limited number per event loop iteration."""
 
     def __init__(self, batch_size: int) -> None:
         self._batch_size = batch_size
@@ -38,12 +40,12 @@ class BatchWaker:
 
 
 class Waiters:
-    """The requests that are waiting for the same value to change."""
+    """The futures that are waiting for the same value to change."""
 
     __slots__ = ("_last_seen", "_on_empty", "_waker")
 
     def __init__(self, waker: BatchWaker, on_empty: Callable[[], object]) -> None:
-        """`on_empty` is called when the last request stops waiting."""
+        """`on_empty` is called when the last one stops waiting."""
         self._waker = waker
         self._on_empty = on_empty
         self._last_seen: dict[Waiter, int] = {}
@@ -52,45 +54,45 @@ class Waiters:
     def __len__(self) -> int:
         return len(self._last_seen)
 
-    async def wait(
-        self,
-        last_seen: int,
-        seconds: float,
-        already_changed: Callable[[], Awaitable[bool]] | None = None,
-    ) -> bool:
-        """Waits for an index greater than `last_seen`. Returns False on timeout.
-
-        `already_changed` checks whether such a change has already happened. Changes that occur
-        while it runs are not missed.
-        """
+    def wait(self, last_seen: int, seconds: float) -> Waiter:
+        """Returns a future that waits for an index greater than `last_seen`."""
         loop = asyncio.get_running_loop()
         waiter: Waiter = loop.create_future()
         self._last_seen[waiter] = last_seen
-        timer = loop.call_later(seconds, _resolve, waiter, False)
-        try:
-            return (already_changed is not None and await already_changed()) or await waiter
-        finally:
+        timer = None if seconds == math.inf else loop.call_later(seconds, _resolve, waiter, False)
+        waiter.add_done_callback(partial(self._remove, timer))
+        return waiter
+
+    def _remove(self, timer: asyncio.TimerHandle | None, waiter: Waiter) -> None:
+        if timer is not None:
             timer.cancel()
-            self._last_seen.pop(waiter, None)
-            if not self._last_seen:
-                self._on_empty()
+        del self._last_seen[waiter]
+        if not self._last_seen:
+            self._on_empty()
 
     def changed(self, index: float) -> None:
-        """Wakes the requests whose last seen index is less than `index`."""
+        """Wakes the waiters whose last seen index is less than `index`."""
         self._waker.wake(
             [waiter for waiter, last_seen in self._last_seen.items() if last_seen < index]
         )
 
-    def wake_all(self, *, changed: bool) -> None:
-        """Wakes all requests immediately, reporting a change if `changed` is true and a timeout
-        otherwise."""
-        for waiter in self._last_seen:
-            _resolve(waiter, changed)
+
+def completed_wait(changed: bool) -> Waiter:
+    """Returns an already completed wait with the given result."""
+    waiter: Waiter = asyncio.get_running_loop().create_future()
+    waiter.set_result(changed)
+    return waiter
 
 
-async def completed_wait(changed: bool) -> bool:
-    """An already completed wait with the given result."""
-    return changed
+def subscription(wait: Callable[[float], Awaitable[bool]]) -> Subscribe:
+    """Adapts a function that waits for a change, and takes a timeout in seconds, for a `Wait`."""
+
+    def subscribe(wake: Wake) -> Unsubscribe:
+        changed = asyncio.ensure_future(wait(math.inf))
+        changed.add_done_callback(lambda _: wake(None))
+        return changed.cancel
+
+    return subscribe
 
 
 def _resolve(waiter: Waiter, changed: bool) -> None:

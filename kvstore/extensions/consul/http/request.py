@@ -10,22 +10,23 @@ from functools import lru_cache, partial
 from http import HTTPStatus
 from typing import Any, Final
 
-from aiohttp import web
-
 from kvstore.base.audit_notes import note_body
+from kvstore.base.memory import SMALL_BYTES
 from kvstore.base.parsing import fast_json
 from kvstore.base.parsing.go_values import BadValueError, parse_duration
 from kvstore.extensions.consul import limits
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import (
+    PARSE_INLINE_BYTES,
     BodyTooLargeError,
     HttpAuthenticator,
+    ReadBarrier,
+    Request,
     ServerContext,
-    SharedWait,
+    Subscribe,
+    Wait,
     address_of,
     allow_anonymous,
-    channel_of,
-    exempt_from_slow_log,
     parse_body,
     parse_unsigned,
     read_body,
@@ -58,7 +59,6 @@ class ConsulRequest:
     """A Consul API request. Invalid parameters raise `ApiError`."""
 
     __slots__ = (
-        "_body",
         "_names",
         "_require_identity",
         "index",
@@ -72,14 +72,12 @@ class ConsulRequest:
 
     def __init__(
         self,
-        request: web.Request,
+        request: Request,
         name: str,
         require_identity: Callable[[], None] = allow_anonymous,
     ) -> None:
         """`require_identity` raises unless this member can identify the caller."""
         self._require_identity = require_identity
-        self._body: bytes | None = None
-        """The body, cached because the request may later be forwarded to another datacenter."""
         self.request = request
         self.query = request.query
         self._names: set[str] = set(self.query) if self.query else set()
@@ -97,7 +95,7 @@ class ConsulRequest:
         if self.has("wait"):
             self.requested_wait_s()  # validates it
         if self.index or self.has("hash"):
-            exempt_from_slow_log(request)
+            request.is_timed = False
 
     @property
     def wait_s(self) -> float:
@@ -107,11 +105,11 @@ class ConsulRequest:
     @property
     def client(self) -> str:
         """The client's IP address, or "" if the client is on this host."""
-        name = None if (channel := channel_of(self.request)) is None else channel.peer
+        name = self.request.channel.peer
         return _remote_address(name[0]) if isinstance(name, tuple) else ""
 
     async def authenticate(self, authenticator: HttpAuthenticator) -> None:
-        """Verifies the token and sets `permissions`. A blocking query repeats this after its wait,
+        """Verifies the token and sets `permissions`. A handler repeats this after a long wait,
         during which the token may have expired."""
         self.permissions = await authenticator.authenticate(self.request, self.token, acl=True)
 
@@ -178,28 +176,31 @@ class ConsulRequest:
             raise ApiError(HTTPStatus.BAD_REQUEST, "Invalid wait time") from None
         return min(seconds if seconds > 0 else limits.WAIT_DEFAULT_S, limits.WAIT_MAX_S)
 
-    def blocking(self) -> SharedWait:
-        """Returns the context in which to wait for a change. Identical queries share the wait."""
-        return SharedWait(
-            self.request,
-            partial(_with_jitter, self.requested_wait_s()),
-            shared=not self.has("consistent"),
-        )
+    def wait(
+        self, subscribe: Subscribe, *, is_shared: bool = False, barrier: ReadBarrier | None = None
+    ) -> Wait:
+        """Returns the result that blocks this query for up to its `?wait` time."""
+        draw_timeout_s = partial(_with_jitter, self.requested_wait_s())
+        return Wait(subscribe, draw_timeout_s, is_shared and not self.has("consistent"), barrier)
 
     # ---- body ----------------------------------------------------------------------------
 
     async def body(self, max_bytes: int = limits.BODY_BYTES_MAX) -> bytes:
         """Returns the request body. Raises `BodyTooLargeError`."""
-        if self._body is None:
-            self._body = await read_body(self.request, max_bytes, self._require_identity)
-        if len(self._body) > max_bytes:
-            raise BodyTooLargeError(len(self._body), max_bytes)
-        return self._body
+        body = self.request.buffered_body(SMALL_BYTES)
+        if body is None:
+            body = await read_body(self.request, max_bytes, self._require_identity)
+        if len(body) > max_bytes:
+            raise BodyTooLargeError(len(body), max_bytes)
+        return body
 
     async def json(self, error_prefix: str = _DECODE_FAILED) -> Any:
         """Parses the body as JSON, regardless of its Content-Type."""
         body = await self.body()
-        value = await parse_body(body, partial(json_of, error_prefix=error_prefix))
+        if len(body) <= PARSE_INLINE_BYTES:
+            value = json_of(body, error_prefix)
+        else:
+            value = await parse_body(body, partial(json_of, error_prefix=error_prefix))
         if len(body) > limits.FIELD_CHARS_MAX and not self.request.path.startswith(_ANY_SIZE):
             await run_sliced(_check_sizes(value))
         return value

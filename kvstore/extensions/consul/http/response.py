@@ -10,21 +10,22 @@ from http import HTTPStatus
 from typing import Any, Final
 
 import orjson
-from aiohttp import web
 
 from kvstore.base.async_interface import shielded
 from kvstore.base.memory import CLIENT, MEMORY, Reservation
 from kvstore.errors import USER_EMPTY, Code, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.http.request import ConsulRequest
-from kvstore.frontends.http.api_base import NO_HEADERS, ApiError, gzip_body
+from kvstore.frontends.http.api_base import ApiError, gzip_body
 from kvstore.frontends.http.interface import (
+    NO_HEADERS,
     TOKEN_ERRORS,
-    Barrier,
+    Dependencies,
+    ReadBarrier,
+    Response,
+    Wait,
     accepts_gzip,
-    exchange_of,
-    make_response,
-    offer,
+    header_lines,
 )
 from kvstore.registry.interface import RegistryService
 
@@ -32,10 +33,7 @@ DENIED: Final = (
     "Permission denied: the token is missing or lacks the required permission. Send a token in "
     "X-Consul-Token"
 )
-_COMMON_HEADERS: Final = {"Vary": "Accept-Encoding", "X-Consul-Default-Acl-Policy": "allow"}
 _COMPACT: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, check_circular=False)
-DENY_BY_DEFAULT: Final = {"X-Consul-Default-Acl-Policy": "deny"}
-"""Replaces the common header while authentication is enabled."""
 
 
 class SharedBody:
@@ -70,8 +68,7 @@ class ConsulResult:
     """The result of a handler. Requests share results, so do not modify one."""
 
     __slots__ = (
-        "barrier", "body", "content_type", "headers", "index", "is_current", "skips_barrier",
-        "status", "value",
+        "barrier", "body", "content_type", "headers", "index", "is_current", "status", "value",
     )  # fmt: skip
 
     def __init__(
@@ -83,8 +80,7 @@ class ConsulResult:
         content_type: str = "application/json",
         headers: Mapping[str, str] = NO_HEADERS,
         is_current: Callable[[], bool] | None = None,
-        barrier: Barrier | None = None,
-        skips_barrier: Callable[[], bool] | None = None,
+        barrier: ReadBarrier | None = None,
     ) -> None:
         self.value = value
         """Serialized as JSON unless `body` is set."""
@@ -96,20 +92,18 @@ class ConsulResult:
         self.headers = headers
         self.is_current = is_current
         """Returns whether the handler would still return this body and index without waiting. If
-        it is set, the HTTP fast path answers identical requests."""
+        it is set, the server caches the response."""
         self.barrier = barrier
-        """What each of those requests must wait for, if the read needs the leader."""
-        self.skips_barrier = skips_barrier
-        """Returns whether a request that arrives now need not wait for it."""
+        """What a request for the cached response must wait for, if the read needs the leader."""
 
     def with_index(self, index: int | None) -> ConsulResult:
-        """Returns a copy that is not offered to the fast path."""
+        """Returns a copy that is not cached."""
         return ConsulResult(
             self.value, index, self.status, self.body, self.content_type, self.headers
         )
 
 
-Handler = Callable[[ConsulRequest], Awaitable[ConsulResult]]
+Handler = Callable[[ConsulRequest], Awaitable[ConsulResult | Wait]]
 EMPTY: Final = ConsulResult(body=b"", content_type="application/json; charset=utf-8")
 """The response to a successful agent write."""
 _NEVER_IN_CONTACT_MS: Final = (2**63 - 1) // 10**6
@@ -132,55 +126,60 @@ def leader_fields(registry: RegistryService) -> dict[str, int | bool]:
     return {"LastContact": contact_ms * 10**6, "KnownLeader": not contact_ms}
 
 
-def offer_result(req: ConsulRequest, result: ConsulResult, registry: RegistryService) -> None:
-    """Offers the response to the HTTP fast path, unless an identical request would have to wait."""
+def dependencies_of(
+    req: ConsulRequest, result: ConsulResult, registry: RegistryService, contact_ms: int
+) -> Dependencies | None:
+    """Returns the dependencies of a response, or None if an identical request needs its handler."""
     is_current = result.is_current
-    if is_current is None or exchange_of(req.request) is None:
-        return
-    if not req.index or (result.index or 0) > req.index:
-        contact_ms = last_contact_ms(registry)
-        offer(
-            req.request,
-            lambda: last_contact_ms(registry) == contact_ms and is_current(),
-            result.barrier,
-            result.skips_barrier,
-        )
+    if is_current is None or (req.index and (result.index or 0) <= req.index):
+        return None
+    return Dependencies(
+        lambda: last_contact_ms(registry) == contact_ms and is_current(), result.barrier
+    )
 
 
 @lru_cache
-def _fixed_headers(consistency: str, contact_ms: int, denies: bool) -> str:
-    """`consistency` is empty for a response without an index."""
-    headers = _COMMON_HEADERS | (DENY_BY_DEFAULT if denies else {})
+def _common_lines(content_type: str, consistency: str, contact_ms: int, denies: bool) -> str:
+    """Returns the headers that many responses share. `consistency` is empty for a response without
+    an index."""
+    policy = "deny" if denies else "allow"
+    headers = {"Vary": "Accept-Encoding", "X-Consul-Default-Acl-Policy": policy}
+    if content_type:
+        headers["Content-Type"] = content_type
     if consistency:
         headers["X-Consul-Knownleader"] = "false" if contact_ms else "true"
         headers["X-Consul-Lastcontact"] = str(contact_ms)
         headers["X-Consul-Effective-Consistency"] = consistency
         headers["X-Consul-Query-Backend"] = "blocking-query"
-    return "".join(f"\r\n{name}: {value}" for name, value in headers.items())
+    return header_lines(headers)
 
 
 async def respond(
     req: ConsulRequest, result: ConsulResult, *, contact_ms: int = 0, denies: bool = False
-) -> web.Response:
+) -> Response:
     """Builds the HTTP response. `contact_ms` is the result of `last_contact_ms`, and `denies` is
     whether authentication is enabled."""
-    headers = {} if result.headers is NO_HEADERS else dict(result.headers)
-    if result.content_type:
-        headers["Content-Type"] = result.content_type
-    mode = ""
-    if result.index is not None:
-        headers["X-Consul-Index"] = str(max(result.index, 1))
-        is_stale = req.has("stale") or (req.max_stale_s > 0 and req.has("max_stale"))
-        mode = "consistent" if req.has("consistent") else "stale" if is_stale else "leader"
+    if result.index is None:
+        lines = _common_lines(result.content_type, "", contact_ms, denies)
+    else:
+        lines = _common_lines(result.content_type, _consistency(req), contact_ms, denies)
+        lines += f"\r\nX-Consul-Index: {max(result.index, 1)}"
     content = result.body
     if content is None:
         content = json_body(result.value, pretty=req.has("pretty"))
     body = content.raw if isinstance(content, SharedBody) else content
     if len(body) >= limits.GZIP_BYTES_MIN and accepts_gzip(req.request):
         body = await (content if isinstance(content, SharedBody) else SharedBody(body)).zipped()
-        headers["Content-Encoding"] = "gzip"
-    fixed = _fixed_headers(mode, contact_ms, denies)
-    return make_response(req.request, result.status, headers, body, fixed)
+        lines += "\r\nContent-Encoding: gzip"
+    return Response(body, result.status, result.headers, lines)
+
+
+def _consistency(req: ConsulRequest) -> str:
+    """Returns the value of X-Consul-Effective-Consistency."""
+    if not req.query:
+        return "leader"
+    is_stale = req.has("stale") or (req.max_stale_s > 0 and req.has("max_stale"))
+    return "consistent" if req.has("consistent") else "stale" if is_stale else "leader"
 
 
 def json_text(value: Any, *, pretty: bool) -> str:
@@ -206,17 +205,10 @@ def bytes_of(text: str) -> bytes:
     return text.encode("utf-8", "replace")
 
 
-def error_response(api_error: ApiError) -> web.Response:
-    """Builds a plain-text error response."""
-    return web.Response(
-        status=api_error.status,
-        body=bytes_of(api_error.text),
-        headers={
-            **_COMMON_HEADERS,
-            "Content-Type": "text/plain; charset=utf-8",
-            **api_error.headers,
-        },
-    )
+def error_response(api_error: ApiError, *, denies: bool = False) -> Response:
+    """Builds a plain-text error response. `denies` is whether authentication is enabled."""
+    lines = _common_lines("text/plain; charset=utf-8", "", 0, denies)
+    return Response(bytes_of(api_error.text), api_error.status, api_error.headers, lines)
 
 
 def server_error(text: str) -> ApiError:

@@ -19,7 +19,7 @@ from kvstore.extensions.consul.kv.watches import KeyWatches, RevisionedResult
 from kvstore.extensions.consul.model.keys import key_text
 from kvstore.extensions.consul.storage import result_meter
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import rule_out_disconnect
+from kvstore.frontends.http.interface import Wait, rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
 
 _NUMBER_MAX: Final = (1 << 64) - 1
@@ -43,14 +43,14 @@ class KvEndpoints:
 
     async def redirect(self, req: ConsulRequest) -> ConsulResult:
         """Redirects `/v1/kv` to `/v1/kv/`."""
-        location = f"/v1/kv/?{req.request.rel_url.raw_query_string}".rstrip("?")
+        location = f"/v1/kv/?{req.request.line.query_string}".rstrip("?")
         return ConsulResult(
             status=HTTPStatus.TEMPORARY_REDIRECT, body=b"", headers={"Location": location}
         )
 
     # ---- reading ---------------------------------------------------------------------------
 
-    async def get(self, req: ConsulRequest) -> ConsulResult:
+    async def get(self, req: ConsulRequest) -> ConsulResult | Wait:
         """Returns one key, or all keys with a prefix."""
         key, tree = _key(req), req.has("keys") or req.has("recurse")
         if not tree:
@@ -84,7 +84,7 @@ class KvEndpoints:
         if req.has("raw"):
             result = ConsulResult(body=entry.value, content_type="text/plain", headers=_SANDBOX)
         else:
-            result = ConsulResult([entry.to_json()])
+            result = ConsulResult(body=json_body([entry.to_json()], pretty=req.has("pretty")))
         result.index, result.is_current = entry.modified, is_current
         return revision, result
 

@@ -7,57 +7,65 @@ latest index can block without reading the store.
 If a client's index predates the scope, the store is checked for changes in between. If that history
 has been compacted, the request returns immediately.
 
-When a change wakes thousands of requests, the response is read and serialized once. Identical
-requests share the same bytes, unless a request arrived after a write that they may lack.
+When a change wakes thousands of requests, the response is read and serialized once, and kept in the
+member's response cache. Requests with the same permissions share it, whatever their token or index,
+unless they arrived after a write that it may lack.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from functools import partial
+from operator import itemgetter
 from typing import Any, Final
 
-from kvstore.base.async_interface import shielded
 from kvstore.errors import COMPACTED, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import rules_of
 from kvstore.extensions.consul.http.consistency import confirm_read, may_be_stale
-from kvstore.extensions.consul.http.long_poll import BatchWaker, Waiters, completed_wait
 from kvstore.extensions.consul.http.request import ConsulRequest
-from kvstore.extensions.consul.http.response import ConsulResult
+from kvstore.extensions.consul.http.response import ConsulResult, SharedBody
 from kvstore.extensions.consul.storage import Ranges, read_ranges, responses
-from kvstore.frontends.http.interface import HttpAuthenticator
+from kvstore.frontends.http.interface import (
+    ReadBarrier,
+    ServerContext,
+    Unsubscribe,
+    Wait,
+    WaitEnd,
+    Wake,
+)
 from kvstore.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
+from kvstore.registry.interface import CacheSection
 from kvstore.store.member.interface import Member
 
 RevisionedResult = tuple[int, ConsulResult]
 """A revision and the response at that revision. Only a single key's response has an index: its
 modify index, which clients take from the header and use for check-and-set."""
+BuildResult = Callable[[], Coroutine[Any, Any, RevisionedResult]]
 _NON_CACHE_KEY_PARAMS: Final = ("index", "wait", "token")
 """Query parameters that do not affect the response body."""
 
 
 class _Scope:
-    """A watch on some key ranges, and the requests blocked on them."""
+    """A watch on some key ranges. It is also the cache dependency of the responses for them."""
 
-    __slots__ = ("changed", "idle", "responses", "responses_since", "since", "stream", "waiters")
+    __slots__ = ("changed", "checks", "idle", "ranges", "read_since", "since", "stream", "waits")
 
-    def __init__(
-        self, member: Member, ranges: Ranges, on_ready: Callable[[_Scope], None], waiters: Waiters
-    ) -> None:
+    def __init__(self, member: Member, ranges: Ranges, on_ready: Callable[[_Scope], None]) -> None:
         loop = asyncio.get_running_loop()
-        self.waiters = waiters
+        self.ranges = tuple(ranges)
+        self.waits: dict[Wake, int] = {}
+        """The function that ends each wait, and the revision after which it wants a change."""
+        self.checks = 0
+        """The number of requests that are searching the history."""
         self.since = member.kv.watches.current
         """The scope has observed every change after this revision."""
         self.changed = 0
         """The revision of the last change."""
-        self.responses: dict[object, asyncio.Task[RevisionedResult]] = {}
-        """Responses from the last second, keyed by request and by the revision of the last
-        change."""
-        self.responses_since = 0
-        """All of `responses` were read at this revision or later."""
+        self.read_since = member.revision
+        """All cached responses were read at this revision or later."""
         self.idle: asyncio.TimerHandle | None = None
         """Timer that closes the scope when it has been idle."""
 
@@ -76,136 +84,150 @@ class _Scope:
 
 
 class KeyWatches:
-    """Runs one member's blocking queries on keys."""
+    """Serves one member's blocking queries on keys."""
 
-    def __init__(self, member: Member, authenticator: HttpAuthenticator) -> None:
-        self._member = member
-        self._authenticator = authenticator
-        self._waker = BatchWaker(limits.WAKEUPS_PER_ITERATION)
+    def __init__(self, context: ServerContext) -> None:
+        self._member = context.member
+        self._authenticator = context.authenticator
+        self._cache = context.registry.catalog.responses
+        self._results: CacheSection[RevisionedResult] = self._cache.section("consul_keys")
         self._scopes: dict[tuple[tuple[bytes, bytes], ...], _Scope] = {}
-        self._stopped = False
+        # The key of a result refers to the users at its time, which must not stay in memory.
+        context.authenticator.subscribers.append(partial(self._cache.invalidate, self._results))
 
     def stop(self) -> None:
-        """Completes all blocked requests as if they had timed out."""
-        self._stopped = True
-        for ranges, scope in list(self._scopes.items()):
-            scope.waiters.wake_all(changed=False)
-            self._close_scope(ranges)
+        """Closes all watches."""
+        for scope in list(self._scopes.values()):
+            self._close(scope)
 
     async def blocking_query(
-        self,
-        req: ConsulRequest,
-        ranges: Ranges,
-        build: Callable[[], Coroutine[Any, Any, RevisionedResult]],
-    ) -> ConsulResult:
-        """Returns the response from `build` with its index, first blocking for a change if the
-        client's index is current.
+        self, req: ConsulRequest, ranges: Ranges, build: BuildResult
+    ) -> ConsulResult | Wait:
+        """Returns the response from `build` with its index, or a wait if the client's index is
+        current.
 
         If nothing changed, the response has the client's index. `build` reads the local state,
         because the leader is confirmed here.
         """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + req.wait_s if req.index else 0.0
         min_revision = await self.min_revision(req)
         if not req.index:
             revision, built = await build()
             return self.repeatable(req, revision, built)
-        changed = await self.wait_for_change(req.index, ranges, deadline - loop.time())
-        if not changed:
-            min_revision = await self.confirm_timeout(req)
+        wait_end = req.request.wait_end
+        if wait_end is None and (wait := await self.wait_after(req, req.index, ranges)) is not None:
+            return wait
+        changed = wait_end is None or wait_end is WaitEnd.CHANGE
         await req.authenticate(self._authenticator)
         revision, result = await self.shared_result(req, ranges, build, min_revision)
         if result.index is not None and result.index > req.index:
             return result.with_index(result.index)
         if not changed and revision > req.index:  # a change may have followed the timeout
-            changed = await self.wait_for_change(req.index, ranges, 0)
+            changed = await self._has_changed(self._scope(ranges), req.index)
         # After a wakeup, the index must advance even if the key's own index did not, or the client
         # would poll in a loop. This happens once when the key's revision has been compacted.
         return result.with_index(revision if changed or revision < req.index else req.index)
 
     def repeatable(self, req: ConsulRequest, revision: int, built: ConsulResult) -> ConsulResult:
-        """Returns the response to a request without an index, which the fast path may repeat."""
+        """Returns the response to a request without an index, which the server may cache."""
         member, result = self._member, built.with_index(built.index or revision)
-        result.is_current = built.is_current or (lambda: member.revision == revision)
-        if req.max_stale_s < math.inf:
-            result.barrier = member.linearize
-            if req.max_stale_s:
-                result.skips_barrier = partial(may_be_stale, member, req.max_stale_s)
+        if req.request.is_repeated:
+            result.is_current = built.is_current or (lambda: member.revision == revision)
+            result.barrier = self._barrier(req)
         return result
 
+    def _barrier(self, req: ConsulRequest) -> ReadBarrier | None:
+        """Returns what takes the place of `confirm_read` for a request that runs no handler."""
+        if req.max_stale_s == math.inf:
+            return None
+        is_skipped = partial(may_be_stale, self._member, req.max_stale_s)
+        return ReadBarrier(self._member.linearize, is_skipped if req.max_stale_s else None)
+
     async def min_revision(self, req: ConsulRequest) -> int:
-        """Confirms the leader if necessary, and returns the lowest revision of a valid response."""
-        await confirm_read(self._member, req)
+        """Confirms the leader if necessary, and returns the lowest revision of a valid response.
+
+        It does so again after a timeout, because a member that was cut off during the wait must not
+        report that nothing has changed.
+        """
+        wait_end = req.request.wait_end
+        if wait_end is WaitEnd.CHANGE:
+            return 0  # it was confirmed before the wait, whose end has dropped all older responses
+        if wait_end is not WaitEnd.SHUTDOWN:
+            await confirm_read(self._member, req)
         return self._member.revision
 
-    async def confirm_timeout(self, req: ConsulRequest) -> int:
-        """Like `min_revision`, after a wait without a change. A member that was cut off during the
-        wait must not report that nothing has changed."""
-        return self._member.revision if self._stopped else await self.min_revision(req)
-
     async def shared_result(
-        self,
-        req: ConsulRequest,
-        ranges: Ranges,
-        build: Callable[[], Coroutine[Any, Any, RevisionedResult]],
-        min_revision: int,
+        self, req: ConsulRequest, ranges: Ranges, build: BuildResult, min_revision: int
     ) -> RevisionedResult:
-        """Shares one response among identical blocking requests where that is safe. A non-blocking
-        request always gets a fresh response, because the client must see its own writes."""
+        """Shares one response among blocking requests where that is safe. A non-blocking request
+        always gets a fresh response, because the client must see its own writes."""
         scope = self._scopes.get(tuple(ranges)) if req.index else None
         if scope is None or req.has("consistent"):
             return await build()
         permissions = self._authenticator.permissions()
         if (rules := rules_of(permissions)) is None and permissions is not None:
             return await build()
-        query = {
-            name: value
-            for name, value in req.request.query.items()
-            if name not in _NON_CACHE_KEY_PARAMS
-        }
+        # `scope.changed` is no proof that they are current, because a watch can lag.
+        self._drop_results(scope, min_revision)
         auth = self._member.users.state
-        cache_key = (auth, rules, scope.changed, req.request.path, tuple(sorted(query.items())))
-        if scope.responses_since < min_revision:
-            # `scope.changed` is no proof that they are current, because a watch can lag.
-            scope.responses.clear()
-            scope.responses_since = self._member.revision
-        task = scope.responses.get(cache_key)
-        if task is None:
-            task = scope.responses[cache_key] = asyncio.create_task(build())
-            asyncio.get_running_loop().call_later(
-                limits.SHARED_RESPONSE_TTL_S, scope.responses.pop, cache_key, None
-            )
-        # The task has the permissions of its first request, which a change to users may take away.
+        query = [each for each in req.query.items() if each[0] not in _NON_CACHE_KEY_PARAMS]
+        key = (auth, rules, req.request.path, *sorted(query, key=itemgetter(0)))
+        # The build has the permissions of its first request, which a change to users may take away.
         try:
-            result = await shielded(task)
+            result = await self._results.load(key, (scope, self._results), partial(_sized, build))
         except EtcdError:
             if auth is self._member.users.state:
                 raise
         return result if auth is self._member.users.state else await build()
 
-    def wait_for_change(self, revision: int, ranges: Ranges, wait_s: float) -> Awaitable[bool]:
-        """Waits for a change after `revision`. The result is False on timeout."""
-        if self._stopped:
-            return completed_wait(False)
-        key = tuple(ranges)
-        scope = self._scopes.get(key)
-        if scope is None:
-            waiters = Waiters(self._waker, partial(self._release, key))
-            scope = self._scopes[key] = _Scope(self._member, ranges, self._on_watch_ready, waiters)
-        if scope.changed > revision:
-            self._release(key)
-            return completed_wait(True)
-        scope.cancel_idle_timer()
-        check_history = (
-            partial(self._changed, scope, revision, ranges) if revision < scope.since else None
-        )
-        return scope.waiters.wait(revision, wait_s, check_history)
+    def _drop_results(self, scope: _Scope, revision: int) -> None:
+        """Drops the scope's cached responses, unless they were read at `revision` or later."""
+        if scope.read_since < revision:
+            self._cache.invalidate(scope)
+            scope.read_since = self._member.revision
 
-    async def _changed(self, scope: _Scope, revision: int, ranges: Ranges) -> bool:
+    # ---- waiting ---------------------------------------------------------------------------
+
+    async def wait_after(self, req: ConsulRequest, revision: int, ranges: Ranges) -> Wait | None:
+        """Returns the wait for a change after `revision`, or None if there has been one."""
+        scope = self._scope(ranges)
+        if await self._has_changed(scope, revision):
+            return None
+        subscribe = partial(self._subscribe, scope, revision)
+        return req.wait(subscribe, is_shared=True, barrier=self._barrier(req))
+
+    def _subscribe(self, scope: _Scope, revision: int, wake: Wake) -> Unsubscribe:
+        scope.cancel_idle_timer()
+        scope.waits[wake] = revision
+        if self._has_seen_change(scope, revision):
+            self._drop_results(scope, self._member.revision)
+            wake(None)
+        return partial(self._unsubscribe, scope, wake)
+
+    def _unsubscribe(self, scope: _Scope, wake: Wake) -> None:
+        del scope.waits[wake]
+        self._release(scope)
+
+    def _has_seen_change(self, scope: _Scope, revision: int) -> bool:
+        """A closed scope may have missed a change."""
+        return scope.changed > revision or not self._is_open(scope)
+
+    async def _has_changed(self, scope: _Scope, revision: int) -> bool:
+        """Returns whether the keys have changed after `revision`."""
+        scope.cancel_idle_timer()
+        scope.checks += 1
+        try:
+            is_unobserved = scope.changed <= revision < scope.since
+            is_found = is_unobserved and await self._search_history(scope, revision)
+        finally:
+            scope.checks -= 1
+            self._release(scope)
+        return is_found or self._has_seen_change(scope, revision)
+
+    async def _search_history(self, scope: _Scope, revision: int) -> bool:
         """Returns whether the keys changed after `revision`, or True if that revision is
         compacted."""
         requests: list[RangeRequest] = []
-        for key, end in ranges:
+        for key, end in scope.ranges:
             requests += (
                 RangeRequest(
                     key=key,
@@ -230,35 +252,55 @@ class KeyWatches:
 
     # ---- scopes ----------------------------------------------------------------------------
 
+    def _scope(self, ranges: Ranges) -> _Scope:
+        """Returns the scope of some ranges. Pass a new one to `_has_changed`, or it stays open."""
+        scope = self._scopes.get(tuple(ranges))
+        if scope is None:
+            scope = _Scope(self._member, ranges, self._on_watch_ready)
+            self._scopes[scope.ranges] = scope
+        return scope
+
+    def _is_open(self, scope: _Scope) -> bool:
+        return self._scopes.get(scope.ranges) is scope
+
     def _on_watch_ready(self, scope: _Scope) -> None:
         """Processes pending watch responses, which carry events or a cancellation."""
+        before = scope.changed
         for response in responses(scope.stream):
             if response.canceled:
-                self._invalidate(scope)
+                self._close(scope)
             elif response.events:
                 scope.changed = max(scope.changed, response.events[-1].kv.mod_revision)
-        scope.waiters.changed(scope.changed)
+        if scope.changed > before:
+            self._drop_results(scope, self._member.revision)
+            for wake, revision in scope.waits.items():
+                if revision < scope.changed:
+                    wake(None)
 
-    def _invalidate(self, scope: _Scope) -> None:
-        """Wakes all of the scope's requests, because changes may have been missed."""
-        scope.waiters.wake_all(changed=True)
-        for ranges, each in list(self._scopes.items()):
-            if each is scope:
-                self._close_scope(ranges)
-
-    def _release(self, ranges: tuple[tuple[bytes, bytes], ...]) -> None:
+    def _release(self, scope: _Scope) -> None:
         """Starts the idle timer if the scope has no requests left."""
-        scope = self._scopes.get(ranges)
-        if scope is None or len(scope.waiters):
+        if scope.waits or scope.checks or not self._is_open(scope):
             return
         scope.cancel_idle_timer()
-        if len(self._scopes) > limits.SCOPES_IDLE_MAX:
-            self._close_scope(ranges)
-        else:
-            loop = asyncio.get_running_loop()
-            scope.idle = loop.call_later(limits.SCOPE_IDLE_S, self._close_scope, ranges)
+        # Even without a delay, a request that has just returned its wait subscribes first.
+        idle_s = 0.0 if len(self._scopes) > limits.SCOPES_IDLE_MAX else limits.SCOPE_IDLE_S
+        scope.idle = asyncio.get_running_loop().call_later(idle_s, self._close, scope)
 
-    def _close_scope(self, ranges: tuple[tuple[bytes, bytes], ...]) -> None:
-        scope = self._scopes.pop(ranges)
-        scope.cancel_idle_timer()
-        scope.stream.close()
+    def _close(self, scope: _Scope) -> None:
+        """Closes a scope, and ends its waits, because they would miss changes."""
+        if self._is_open(scope):
+            del self._scopes[scope.ranges]
+            scope.cancel_idle_timer()
+            scope.stream.close()
+            self._cache.invalidate(scope)
+            for wake in scope.waits:
+                wake(None)
+
+
+async def _sized(build: BuildResult) -> tuple[RevisionedResult, int]:
+    """Builds a result for the cache, and estimates its memory with its compressed form."""
+    # The memory that a build reserves belongs to its task, so it must not use that of a request.
+    task = asyncio.Task(build(), loop=asyncio.get_running_loop(), eager_start=True)
+    revision, result = await task
+    body = result.body.raw if isinstance(result.body, SharedBody) else result.body or b""
+    return (revision, result.with_index(result.index)), len(body) * 9 // 8

@@ -17,8 +17,6 @@ from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import quote, unquote, urlencode
 
-from aiohttp import web
-
 from kvstore import __version__
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.memory import MEMORY, Reservation
@@ -67,6 +65,8 @@ from kvstore.frontends.http.api_base import ApiError, HttpApi
 from kvstore.frontends.http.interface import (
     READ_METHODS,
     BodyTooLargeError,
+    Request,
+    Response,
 )
 from kvstore.frontends.http.time_slicing import time_sliced
 
@@ -113,7 +113,7 @@ class LocalApi(HttpApi):
         }
         """The first match applies. A final slash is followed by a name."""
 
-    def _error_response(self, _request: web.Request, error: Exception) -> web.Response | None:
+    def _error_response(self, _request: Request, error: Exception) -> Response | None:
         if isinstance(error, EtcdError):
             error = to_api_error(error)
         elif isinstance(error, BodyTooLargeError):
@@ -124,18 +124,16 @@ class LocalApi(HttpApi):
             error = ApiError(HTTPStatus.BAD_REQUEST, str(error))
         return error_response(error) if isinstance(error, ApiError) else None
 
-    async def _respond(self, request: web.Request) -> web.StreamResponse:
+    async def _respond(self, request: Request) -> Response:
         if AGENT_HEADER in request.headers:
             raise ApiError(
                 HTTPStatus.LOOP_DETECTED, "this is an agent; set --consul-endpoints to members"
             )
         await self._sync.require_admission()
-        raw, mark, query = request.raw_path.partition("?")
+        raw, mark, query = request.line.target.partition("?")
         if "//" in raw:
             location = re.sub("/{2,}", "/", raw) + mark + query
-            return web.Response(
-                status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": location}
-            )
+            return Response(status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": location})
         req, path = ConsulRequest(request, ""), unquote(raw)
         req.token = req.token.strip(" ") or self._sync.tokens.default
         if not req.token.isprintable():
@@ -154,10 +152,10 @@ class LocalApi(HttpApi):
                 return await self._response(req, await handler(req))
         raise ApiError(HTTPStatus.NOT_FOUND, "Invalid URL path: not a recognized HTTP API endpoint")
 
-    async def _response(self, req: ConsulRequest, result: ConsulResult) -> web.Response:
+    async def _response(self, req: ConsulRequest, result: ConsulResult) -> Response:
         return await respond(req, result, denies=self._state.has_acls)
 
-    async def _forward(self, req: ConsulRequest, path: str) -> web.StreamResponse:
+    async def _forward(self, req: ConsulRequest, path: str) -> Response:
         request, node = req.request, self._sync.node.name
         is_snapshot = path == "/v1/snapshot"
         body = await req.body(
@@ -184,7 +182,7 @@ class LocalApi(HttpApi):
             reservation.resize(len(body))  # it is kept for a retry
             async with self._members.send(forwarded) as connection:
                 response = await relay_response(request, connection)
-                if index := response.headers.get("X-Consul-Index"):
+                if index := response.header("X-Consul-Index"):
                     self._indexes.put(hash((request.path, index)), True)
                 return response
         finally:
@@ -194,9 +192,9 @@ class LocalApi(HttpApi):
         """Returns the path and query to forward, without an index that this process has not
         relayed. That may be Consul's, and then does not tell which changes the client has seen."""
         if not req.index or self._indexes.get(hash((req.request.path, str(req.index)))):
-            return req.request.raw_path
+            return req.request.line.target
         await asyncio.sleep(min(req.requested_wait_s(), limits.UNKNOWN_INDEX_WAIT_S))
-        return re.sub(r"(?<=[?&]index=)\d+", "0", req.request.raw_path)
+        return re.sub(r"(?<=[?&]index=)\d+", "0", req.request.line.target)
 
     async def _require_node(self) -> None:
         """Waits for the node's registration, without which a session would outlive the agent."""

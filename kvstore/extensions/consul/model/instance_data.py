@@ -24,7 +24,8 @@ MAINTENANCE_FIELDS: Final = ("maintenance", "of_node")
 
 def consul_data(instance: Instance) -> Mapping[str, Any]:
     """Returns the instance's Consul-specific data. The content is untrusted."""
-    return instance.extra_object(CONSUL_KEY)
+    data = instance.extra.get(CONSUL_KEY)
+    return data if isinstance(data, dict) else {}
 
 
 def is_agent_managed(instance: Instance) -> bool:

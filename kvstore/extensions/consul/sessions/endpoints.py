@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
@@ -12,7 +11,6 @@ from typing import Any, Final
 from kvstore.base.audit_notes import note_kind
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.parsing.go_values import BadValueError, parse_duration
-from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer, is_record_visible
 from kvstore.extensions.consul.catalog.lookups import serialize
@@ -26,20 +24,31 @@ from kvstore.extensions.consul.sessions.checks import SessionChecks
 from kvstore.extensions.consul.storage import Leases, Ranges, read_listing, read_values
 from kvstore.frontends.grpc.interface import put_op
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import Render, ServerContext, offer_callback
+from kvstore.frontends.http.interface import ServerContext, Wait
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvstore.registry.interface import CONTENDED, PRINCIPAL, note_key, permit_key
-from kvstore.store.member.interface import is_denied
-from kvstore.store.statemachine import Principal
 from kvstore.store.statemachine.consul.records import DELETE, RELEASE, SESSIONS, Session
 
 _ALL_SESSIONS: Final = ((SESSIONS, prefix_end(SESSIONS)),)
 _NODES_BYTES_MAX: Final = 4 * 1024 * 1024
+_RENEWED_BYTES_MAX: Final = 16 * 1024 * 1024
 _CREATE_ATTEMPTS: Final = 4
 _NS_MAX: Final = 1 << 63
 _SECONDS_BELOW: Final = 1000
 """A lock delay below this value is in seconds; any other is in nanoseconds."""
+
+
+class _RenewedSession:
+    """What the renewal of a session needs, for as long as its stored record is `pair`."""
+
+    __slots__ = ("lease", "node", "pair", "result")
+
+    def __init__(self, pair: bytes, lease: int, node: str, result: ConsulResult) -> None:
+        self.pair = pair
+        self.lease = lease
+        self.node = node
+        self.result = result
 
 
 class SessionEndpoints:
@@ -59,6 +68,9 @@ class SessionEndpoints:
             size_max=_NODES_BYTES_MAX, size_of=lambda node: 200 + len(node)
         )
         """The node of each recently used session, for renewals while the store is unreadable."""
+        self._renewed: BoundedCache[str, _RenewedSession] = BoundedCache(
+            size_max=_RENEWED_BYTES_MAX, size_of=lambda each: 800 + 3 * len(each.pair)
+        )
         self._authorizer = Authorizer(context)
         self._context = context
         self._member = context.member
@@ -118,8 +130,20 @@ class SessionEndpoints:
         """Restarts a session's TTL."""
         note_kind(None)
         id_ = req.require_name("session")
-        key, lease = _key(id_), lease_of(id_)
-        pair = self._index.pair(key)
+        session, pair = self._renewed.get(id_), self._index.pair(_key(id_))
+        if session is None or session.pair != pair or req.has("pretty"):
+            return await self._read_and_renew(req, id_, pair)
+        if not self._is_hidden(id_):
+            self._authorizer.require("session", session.node)
+            if await self._leases.renew(session.lease):
+                return session.result
+        raise _not_found(id_)
+
+    async def _read_and_renew(
+        self, req: ConsulRequest, id_: str, pair: bytes | None
+    ) -> ConsulResult:
+        """Renews a session whose record must be read from the store, which can take long."""
+        lease = lease_of(id_)
         if self._authorizer.rules is not None:  # only an authorized request keeps the lease alive
             node = self._nodes.get(id_)
             if node is not None and self._authorizer.allows("session", node):
@@ -130,49 +154,28 @@ class SessionEndpoints:
             # A session never changes, and the leader decides whether its lease still exists.
             session = await self._find(id_, stale=True) or await self._find(id_)
             if session is None or not await self._leases.renew(lease):
-                raise ApiError(HTTPStatus.NOT_FOUND, f"Session id '{id_}' not found")
+                raise _not_found(id_)
         body = json_body([session], pretty=req.has("pretty"))
-        if pair is not None and len(body) < limits.GZIP_BYTES_MIN and not req.index:
-            again = partial(self._renew_again, lease, body, PRINCIPAL.get())
-            offer_callback(req.request, again, lambda: self._index.pair(key) == pair)
-        return ConsulResult(body=body, index=session["CreateIndex"])
+        result = ConsulResult(body=body, index=session["CreateIndex"])
+        if pair is not None and not req.has("pretty"):
+            self._renewed.put(id_, _RenewedSession(pair, lease, session["Node"], result))
+        return result
 
-    def _renew_again(
-        self,
-        lease: int,
-        response: bytes,
-        principal: Principal | None,
-        _body: bytes,
-        _peer: str,
-        done: Callable[[Render | None, EtcdError | None], None],
-    ) -> Callable[[], object]:
-        """Serves a renewal for the HTTP fast path. After a denial, the handler decides, because
-        the principal may be outdated."""
-
-        def finished(outcome: asyncio.Future[int | EtcdError]) -> None:
-            if isinstance(result := 0 if outcome.cancelled() else outcome.result(), EtcdError):
-                done(None, None if is_denied(result) else result)
-            else:
-                done((lambda: response) if result else None, None)
-
-        (renewal := self._member.renewals.start(lease, principal)).add_done_callback(finished)
-        return renewal.cancel
-
-    async def info(self, req: ConsulRequest) -> ConsulResult:
+    async def info(self, req: ConsulRequest) -> ConsulResult | Wait:
         """Returns one session."""
         return await self._list_sessions(req, [(_key(req.require_name("session")), b"")])
 
-    async def all(self, req: ConsulRequest) -> ConsulResult:
+    async def all(self, req: ConsulRequest) -> ConsulResult | Wait:
         """Lists all sessions."""
         return await self._list_sessions(req, _ALL_SESSIONS)
 
-    async def of_node(self, req: ConsulRequest) -> ConsulResult:
+    async def of_node(self, req: ConsulRequest) -> ConsulResult | Wait:
         """Lists the sessions that belong to a node."""
         return await self._list_sessions(req, _ALL_SESSIONS, req.require_name("node name"))
 
     async def _list_sessions(
         self, req: ConsulRequest, ranges: Ranges, node: str = ""
-    ) -> ConsulResult:
+    ) -> ConsulResult | Wait:
         build = partial(self._read, req, ranges, node)
         return await self._watches.blocking_query(req, ranges, build)
 
@@ -215,6 +218,10 @@ class SessionEndpoints:
 
 def _key(id_: str) -> bytes:
     return SESSIONS + bytes_of(id_)
+
+
+def _not_found(id_: str) -> ApiError:
+    return ApiError(HTTPStatus.NOT_FOUND, f"Session id '{id_}' not found")
 
 
 async def _body(req: ConsulRequest) -> Mapping[str, Any]:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from aiohttp import web
-
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.proxies import Proxy
 from kvstore.extensions.mesh.quotas.names import CLIENT_CHARS_MAX
@@ -32,7 +30,10 @@ from kvstore.extensions.ui.schemas import (
     string_up_to,
     with_fields,
 )
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.interface import (
+    Response,
+    ServerContext,
+)
 from kvstore.model.interface import ServiceName, format_time
 from kvstore.pb import gateway_pb2
 from kvstore.pb import mesh_pb2 as pb
@@ -90,7 +91,7 @@ class MeshHandlers(HandlerGroup):
         self._proxies = None if mesh is None else mesh.proxies
         self._traffic = _Traffic(context.member)
 
-    async def mesh_calls(self, req: ApiRequest) -> web.StreamResponse:
+    async def mesh_calls(self, req: ApiRequest) -> Response:
         """GET /mesh/calls"""
         users = self._member.users
         users.permit_range(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
@@ -98,7 +99,7 @@ class MeshHandlers(HandlerGroup):
         users.permit_range(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
         return respond({"revision": self._member.revision, "calls": calls})
 
-    async def mesh_policies(self, req: ApiRequest) -> web.StreamResponse:
+    async def mesh_policies(self, req: ApiRequest) -> Response:
         """GET /mesh/policies"""
         request = pb.GetRequest(namespace=req.text("namespace"), with_status=True)
         response = await self._calls.call(_GET, request, req.caller)
@@ -109,7 +110,7 @@ class MeshHandlers(HandlerGroup):
         ]
         return respond({"revision": response.revision, "policies": policies})
 
-    async def mesh_proxies(self, req: ApiRequest) -> web.StreamResponse:
+    async def mesh_proxies(self, req: ApiRequest) -> Response:
         """GET /mesh/proxies"""
         proxies, unresponsive = await self._proxies.collect() if self._proxies else ([], [])
         permissions = self._authenticator.permissions()
@@ -232,21 +233,21 @@ class GatewayHandlers(HandlerGroup):
         ),
     )
 
-    async def gateway_keys(self, req: ApiRequest) -> web.StreamResponse:
+    async def gateway_keys(self, req: ApiRequest) -> Response:
         """GET /gateway/keys"""
         response = await self._calls.call(
             f"{_SERVICE}ListKeys", gateway_pb2.ListKeysRequest(), req.caller
         )
         return respond({"keys": [client_json(each) for each in response.clients]})
 
-    async def gateway_plans(self, req: ApiRequest) -> web.StreamResponse:
+    async def gateway_plans(self, req: ApiRequest) -> Response:
         """GET /gateway/plans"""
         response = await self._calls.call(
             f"{_SERVICE}ListPlans", gateway_pb2.ListPlansRequest(), req.caller
         )
         return respond({"plans": [plan_json(each) for each in response.plans]})
 
-    async def gateway_usage(self, req: ApiRequest) -> web.StreamResponse:
+    async def gateway_usage(self, req: ApiRequest) -> Response:
         """GET /gateway/usage"""
         by_hour = req.text("by") == "hour"
         request = gateway_pb2.GetUsageRequest(

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 from typing import Any, Final, cast
 
 import pytest
-from aiohttp.test_utils import make_mocked_request
 
 from kvstore.base.network.origins import OriginPolicy
 from kvstore.extensions.ui.request import BASE
 from kvstore.extensions.ui.routes import ROUTES
 from kvstore.extensions.ui.write_access import WriteAccess
+from kvstore.frontends.http.request_line import RequestLine
 from kvstore.security.settings import LoginConfig
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontend_users import Users
@@ -190,8 +190,8 @@ def test_local_client_detection(peer: Any, is_local: bool) -> None:
         authenticator=SimpleNamespace(enabled=False),
         http_writes=False,
     )
-    transport = SimpleNamespace(get_extra_info=lambda name, _=None: {"peername": peer}.get(name))
-    request = make_mocked_request("PUT", "/", {"Host": "localhost"}, transport=transport)
+    channel, line = SimpleNamespace(peer=peer), RequestLine("PUT", "/")
+    request: Any = SimpleNamespace(channel=channel, line=line, headers={"Host": "localhost"})
     assert WriteAccess(cast("Any", context)).may_change(request) is is_local
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import asynccontextmanager
-from types import SimpleNamespace
 
 import pytest
 
@@ -19,6 +18,7 @@ from kvstore.store.member.member import CommandKind
 from kvstore.store.member.users import AuthChange, AuthMethod, Principal
 from kvstore.store.statemachine.auth.acl import Access, RuleSet
 from tests.support.event_loops import on_loop
+from tests.support.in_process.fast_path import new_request
 from tests.support.in_process.frontend_users import Users
 from tests.unit.extensions.consul.acl.test_tokens import with_token
 from tests.unit.extensions.consul.api import json_of, serving
@@ -317,7 +317,7 @@ async def test_only_a_valid_token_identifies_while_auth_is_disabled(
         await saved(root, f"token/{ANONYMOUS_ID}", Policies=[{"Name": "p"}])
         await root.users("AuthDisable")
         authenticator = HttpAuthenticator(root.opened.apis["a"].authenticator)
-        request = SimpleNamespace(transport=None)
+        request = new_request()
         token = client.token["SecretID"] if sends_token else ""
         await authenticator.authenticate(request, token, acl=True)
         assert (PRINCIPAL.get() is not None) == sends_token

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import tracemalloc
+from dataclasses import replace
 from unittest.mock import Mock
 
 import msgpack
@@ -17,7 +18,6 @@ from kvstore.extensions.consul.acl.rules import service_identity
 from kvstore.extensions.consul.acl.store import AclStore
 from kvstore.extensions.consul.app import make_app
 from kvstore.frontends.grpc.in_process import CallerInfo
-from kvstore.frontends.http.server import PORT
 from kvstore.pb.rpc_pb2 import AlarmRequest
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.member.member import CommandKind
@@ -118,9 +118,8 @@ async def test_audit_events(tmp_path):
 
     def audited_app(context):
         app = make_app(context)
-        app[PORT] = "consul"
-        app.middlewares.append(audit_middleware(log, context.authenticator._authenticator))
-        return app
+        audit = audit_middleware(log, context.authenticator._authenticator)
+        return replace(app, middlewares=[*app.middlewares, audit])
 
     async with secured_cluster(tmp_path, audited_app) as cluster:
         root = await root_of(cluster)

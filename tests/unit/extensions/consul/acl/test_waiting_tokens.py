@@ -8,15 +8,14 @@ from typing import Any
 
 import pytest
 
-from kvstore.extensions.consul.http.long_poll import Waiters
 from kvstore.extensions.consul.kv.watches import KeyWatches
-from kvstore.frontends.http import messages
+from kvstore.frontends.http import channel
 from tests.support import token_kinds
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontend_users import Users
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
-from tests.unit.extensions.consul.http.test_fast_path import fast_path
+from tests.unit.extensions.consul.http.test_fast_path import parked_queries
 
 WAITERS = 3
 QUERIES = (
@@ -55,23 +54,6 @@ def expire(api: ConsulClient, token: str) -> None:
         signed._verifying_key = b"another key" * 8
 
 
-@pytest.fixture
-def waits(monkeypatch: pytest.MonkeyPatch) -> set[object]:
-    """The handlers that are blocked."""
-    waiting: set[object] = set()
-    wait = Waiters.wait
-
-    async def counted(self: Waiters, *arguments: Any) -> bool:
-        waiting.add(asyncio.current_task())
-        try:
-            return await wait(self, *arguments)
-        finally:
-            waiting.discard(asyncio.current_task())
-
-    monkeypatch.setattr(Waiters, "wait", counted)
-    return waiting
-
-
 @pytest.mark.patches
 @pytest.mark.parametrize(
     ("kind", "cause"),
@@ -79,7 +61,7 @@ def waits(monkeypatch: pytest.MonkeyPatch) -> set[object]:
 )
 @on_loop
 async def test_only_waiters_with_a_valid_token_get_the_change(
-    tmp_path: Path, waits: set[object], kind: str, cause: str
+    tmp_path: Path, kind: str, cause: str
 ) -> None:
     async with serving(tmp_path, logins=token_kinds.logins(kind=kind)) as api:
         users = Users(api.opened)
@@ -91,18 +73,12 @@ async def test_only_waiters_with_a_valid_token_get_the_change(
         al = api("", **{"X-Consul-Token": token})
         await change_everything(root, "first")
         paths = [await next_change(al, path) for path in QUERIES] * WAITERS
-        background = len(waits)
         requests = [
             asyncio.create_task(client.request("GET", path))
             for client in (al, root)
             for path in paths
         ]
-
-        def blocked() -> int:
-            parked = sum(len(group.parked) for group in fast_path(api).waits.groups.values())
-            return len(waits) - background + parked
-
-        await until_async(lambda: blocked() >= len(requests))
+        await until_async(lambda: parked_queries(api) == len(requests))
         if cause == "expiry":
             expire(api, token)
         else:
@@ -157,7 +133,6 @@ async def test_shared_response_does_not_depend_on_the_user_who_started_it(
 
 
 @pytest.mark.patches
-@pytest.mark.patches
 @on_loop
 async def test_certificate_of_a_deleted_user_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -167,7 +142,7 @@ async def test_certificate_of_a_deleted_user_is_rejected(
         users = Users(api.opened)
         await users.add("al", b"/kvstore/services/")
         await users.enable()
-        monkeypatch.setattr(messages, "certificate_user", lambda _: "al")
+        monkeypatch.setattr(channel, "certificate_user", lambda _: "al")
         await api(Connection="close").get("status/leader")  # a connection keeps its certificate
         for _ in range(2):
             assert await api.get("health/service/web")

@@ -99,7 +99,7 @@ async def test_cached_reads_see_writes_through_other_members(tmp_path):
             for member in "abc":
                 for path in ("kv/k", "kv/?recurse", "session/list") * 2:
                     assert await api(member).get(path) == await api(Connection="close").get(path)
-        assert all(each.fast_path.served >= 12 for each in api.opened.servers.values())
+        assert all(each.site.served >= 12 for each in api.opened.servers.values())
 
 
 @on_loop
@@ -148,7 +148,7 @@ async def test_node_metadata_advances_only_the_lists_with_the_node(tmp_path, ser
 @pytest.mark.patches
 @on_loop
 async def test_a_filtered_body_is_cached_only_once_it_is_repeated(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvstore.frontends.http.replays.ADMITTED_UNSEEN", 0)
+    monkeypatch.setattr("kvstore.frontends.http.cached_responses.ADMITTED_UNSEEN", 0)
     async with serving(tmp_path) as api:
         await api.register("web", Port=80)
         cache = (await api.opened.world.leader()).catalog.responses.section("consul")

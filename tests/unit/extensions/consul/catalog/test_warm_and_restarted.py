@@ -337,7 +337,7 @@ async def test_every_read_endpoint_is_covered(tmp_path: Path) -> None:
         return apps[0]
 
     async with http_frontends(tmp_path, recorded_app):
-        router = next(iter(apps[0].router.routes())).handler.__self__
+        router = apps[0].handler.__self__
     paths = (*KEY_READS, *CATALOG_READS, *OTHER_READS, *CONSTANT_READS, *MEMBER_READS)
     covered = [router._find(path.partition("?")[0])[0] for path in paths]
     routes = {**router._exact, **router._prefixed}

@@ -1,4 +1,4 @@
-"""Tests Consul's API on the HTTP fast path. `Connection: close` gets aiohttp's response."""
+"""Tests Consul's cached and shared responses. `Connection: close` always runs the handler."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.frontends.http.fast_path import FastPath
+from kvstore.frontends.http.site import Site
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontend_users import Users
 from tests.support.time_limits import until_async
@@ -25,8 +25,13 @@ CLIENT_HEADERS = (
 PATHS = ("health/service/web?passing&stale", "catalog/service/pay", "catalog/services")
 
 
-def fast_path(api: ConsulClient) -> FastPath:
-    return next(iter(api.opened.servers.values())).fast_path
+def site_of(api: ConsulClient) -> Site:
+    return next(iter(api.opened.servers.values())).site
+
+
+def parked_queries(api: ConsulClient) -> int:
+    """Returns the number of requests that wait for a change."""
+    return sum(len(group.queries) for group in site_of(api).waits.groups if group.wait)
 
 
 async def fetch(
@@ -45,13 +50,13 @@ async def test_responses_equal_those_of_the_handlers_under_random_changes(tmp_pa
     async with serving(tmp_path) as api:
         await api.register("web", Meta={"padding": "x" * 500}, Tags=["y" * 200])
         for headers in CLIENT_HEADERS:
-            before = fast_path(api).served
+            before = site_of(api).served
             found = [await fetch(api("", **headers), PATHS[0]) for _ in range(2)]
             assert found[0] == found[1]
-            assert fast_path(api).served == before + 1, headers
+            assert site_of(api).served == before + 1, headers
         for path in (PATHS[0] + "&near=_agent", "health/service/web?consistent") * 2:
             await api.get(path)
-        assert fast_path(api).served == len(CLIENT_HEADERS) + 1, "only ?consistent is repeated"
+        assert site_of(api).served == len(CLIENT_HEADERS) + 1, "only ?consistent is repeated"
 
         users = Users(api.opened)
         await users.add("al", b"/kvstore/services/default/pay/")
@@ -72,7 +77,7 @@ async def test_responses_equal_those_of_the_handlers_under_random_changes(tmp_pa
                     found = [await fetch(client, path) for _ in range(2)]
                     assert found == [await fetch(client("", Connection="close"), path)] * 2
         assert found[0][0] == 403
-        assert fast_path(api).served > 80
+        assert site_of(api).served > 80
 
 
 @on_loop
@@ -87,7 +92,7 @@ async def test_registrations_are_never_served_from_the_cache(tmp_path: Path) -> 
         return [status for status, _, _ in found]
 
     async with serving(tmp_path) as api:
-        path, fast = "catalog/register", fast_path(api)
+        path, fast = "catalog/register", site_of(api)
         invalid = (b"{", b"[]", service("web", "80"), {**service("web"), "Datacenter": "other"})
         found = await statuses(api, path, service("web"), *invalid, service("pay"))
         assert (found, fast.served) == ([200, 400, 400, 400, 500, 200], 0)
@@ -114,12 +119,10 @@ async def test_registrations_are_never_served_from_the_cache(tmp_path: Path) -> 
 async def test_blocking_queries_get_one_shared_response(tmp_path: Path) -> None:
     async with serving(tmp_path) as api:
         await api.register("web")
-        index, fast = await api.index("health/service/web"), fast_path(api)
+        index, fast = await api.index("health/service/web"), site_of(api)
         path = f"health/service/web?index={index}"
         waiting = asyncio.gather(*(api.request("GET", path) for _ in range(10)))
-        await until_async(
-            lambda: sum(len(group.parked) for group in fast.waits.groups.values()) == 9
-        )
+        await until_async(lambda: parked_queries(api) == 10)
         await api.put("agent/service/deregister/web")
         for response in await waiting:
             assert json_of(response) == []
@@ -133,19 +136,47 @@ async def test_blocking_queries_get_one_shared_response(tmp_path: Path) -> None:
 
 
 @on_loop
+async def test_blocking_key_queries_share_one_read(tmp_path: Path) -> None:
+    """They differ in their tokens, their indexes and whether their connections are persistent."""
+    async with serving(tmp_path) as api:
+        users = Users(api.opened)
+        await users.enable()
+        tokens = [await users.token("root") for _ in range(3)]
+        root = api("", **{"X-Consul-Token": tokens[0]})
+        await root.put("kv/app/a", b"1")
+        index = await root.index("kv/app/?recurse")
+        await root.put("kv/other", b"1")
+        clients = [
+            api("", **{"X-Consul-Token": token}, **connection)
+            for token in tokens
+            for connection in ({}, {"Connection": "close"})
+        ]
+        paths = [f"kv/app/?recurse&index={each}" for each in (index, index + 1)] * 3
+        waiting = asyncio.gather(*(each.get(path) for each in clients for path in paths))
+        await until_async(lambda: parked_queries(api) == len(clients) * len(paths))
+        await root.put("kv/app/b", b"2")
+        assert {tuple(each["Key"] for each in found) for found in await waiting} == {
+            ("app/a", "app/b")
+        }
+        cache = (await api.opened.world.leader()).catalog.responses
+        assert cache.section("consul_keys").misses == 1
+        assert site_of(api).served == len(tokens) * 2 * 2
+
+
+@on_loop
 async def test_the_size_of_a_recorded_response_includes_its_parameters(tmp_path: Path) -> None:
     tags = "&".join(f"tag={n}" for n in range(500))
     async with serving(tmp_path) as api:
         await api.register("web", ID="first")
         await api.get("health/service/web")
-        replays = fast_path(api).replays
+        responses = site_of(api).responses
         tracemalloc.start()
         try:
             for n in range(3):
                 await api.get(f"health/service/web?tag=x{n}&{tags}")
             await api.register("web")  # leaves the cache keys to the recorded responses
-            counted, before = replays.size, tracemalloc.get_traced_memory()[0]
-            replays.clear()
+            counted, before = responses._section.size, tracemalloc.get_traced_memory()[0]
+            responses.clear()
             freed = before - tracemalloc.get_traced_memory()[0]
         finally:
             tracemalloc.stop()

@@ -1,0 +1,221 @@
+"""Routing and common request validation for the Consul HTTP API.
+
+A route is a method and a path under `/v1/`. If the path ends with a slash, the rest of the URL is a
+name, which may itself contain slashes. Writes are authorized by the client's token (see `acl`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import re
+from collections.abc import Iterable, Mapping
+from functools import partial
+from http import HTTPStatus
+from typing import Final, Protocol
+from urllib.parse import unquote
+
+from kvstore.errors import LEADER_CHANGED, TIMEOUT, EtcdError
+from kvstore.extensions.consul import limits
+from kvstore.extensions.consul.catalog.nodes import SECRET_HEADER, NameReservedError
+from kvstore.extensions.consul.http.consistency import NO_CLUSTER_LEADER, BlockedReads
+from kvstore.extensions.consul.http.forwarding import DatacenterForwarder, WrongDatacenterError
+from kvstore.extensions.consul.http.request import ConsulRequest
+from kvstore.extensions.consul.http.response import (
+    ConsulResult,
+    Handler,
+    dependencies_of,
+    error_response,
+    last_contact_ms,
+    respond,
+    to_api_error,
+)
+from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.interface import (
+    Access,
+    AuthenticatedApi,
+    AuthenticatedRequest,
+    BodyTooLargeError,
+    Request,
+    Response,
+    Route,
+    ServerContext,
+    Wait,
+    text_response,
+)
+from kvstore.model.interface import ValidationError
+from kvstore.registry.interface import RegistryService
+
+Routes = Mapping[tuple[str, str], Handler]
+"""Handlers by method and path, such as ("GET", "catalog/services") and ("GET",
+"health/service/")."""
+
+_API_PREFIX: Final = "/v1/"
+_ENTERPRISE: Final = {"ns": "Namespaces are", "partition": "Partitions are"}
+
+
+class RouteGroup(Protocol):
+    """A group of related endpoints, such as those under `/v1/catalog/`."""
+
+    @property
+    def routes(self) -> Routes:
+        """Handlers by method and path."""
+
+
+class Router(AuthenticatedApi):
+    """Dispatches requests to handlers and builds the responses."""
+
+    def __init__(
+        self, context: ServerContext, groups: Iterable[RouteGroup], blocked_reads: BlockedReads
+    ) -> None:
+        super().__init__(context)
+        self._member = context.member
+        self._require_user = context.authenticator.require_user
+        self._registry: RegistryService = context.registry
+        self._forwarder = DatacenterForwarder(context)
+        self._blocked_reads = blocked_reads
+        self._exact: dict[str, dict[str, Handler]] = {}
+        self._prefixed: dict[str, dict[str, Handler]] = {}
+        self._prefixes: dict[str, list[str]] = {}
+        """The keys of `_prefixed` by their first segment, the longest first."""
+        for group in (*groups, self._forwarder):
+            for (method, path), handler in group.routes.items():
+                table = self._prefixed if path.endswith("/") else self._exact
+                table.setdefault(path, {})[method] = handler
+        for path in sorted(self._prefixed, key=len, reverse=True):
+            self._prefixes.setdefault(path.partition("/")[0], []).append(path)
+
+    def _error_response(self, request: Request, error: Exception) -> Response | None:
+        match error:
+            case ApiError():
+                api_error = error
+            case NameReservedError():
+                api_error = ApiError(HTTPStatus.CONFLICT, str(error))
+            case ValidationError():
+                api_error = ApiError(HTTPStatus.BAD_REQUEST, str(error))
+            case BodyTooLargeError():
+                api_error = ApiError(
+                    HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
+                    f"Request body({error.size} bytes) too large, max size: {error.max_bytes} "
+                    "bytes.",
+                )
+            case EtcdError() if self._lacks_leader(request, error):
+                api_error = ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, NO_CLUSTER_LEADER)
+            case EtcdError():
+                api_error = to_api_error(error)
+            case _:
+                return None
+        return error_response(api_error, denies=self._authenticator.enabled)
+
+    def _lacks_leader(self, request: Request, error: Exception) -> bool:
+        """Returns whether a read has failed for lack of a leader. A write keeps its error, which
+        tells whether it may have been applied."""
+        is_unconfirmed = request.method == "GET" and error in (TIMEOUT, LEADER_CHANGED)
+        return is_unconfirmed and self._member.cluster.out_of_contact_s > 0
+
+    def _requires_login(self) -> bool:
+        return False  # ACL rules can allow anonymous clients to read and write
+
+    def _route(self, request: Request) -> Route | Response:
+        raw, _, query = request.line.target.partition("?")
+        if raw in ("/", "*"):  # load balancers check these by default
+            return text_response("Consul Agent")
+        if "//" in raw:
+            location = re.sub("/{2,}", "/", raw) + (f"?{query}" if query else "")
+            return Response(status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": location})
+        path = raw.removeprefix(_API_PREFIX) if raw.startswith(_API_PREFIX) else ""
+        return self._route_endpoint(request, path, query)
+
+    def _route_endpoint(self, request: Request, path: str, query: str) -> Route | Response:
+        remote = self._forwarder.target_of(request, path) if "dc" in request.query else None
+        if remote is not None:
+            forwarded = ConsulRequest(request, "")
+            # Only the other datacenter can verify the token.
+            return Route(lambda _: self._forwarder.forward(remote, forwarded), Access.OPEN)
+        methods, name = self._find(path)
+        if not methods:
+            raise ApiError(
+                HTTPStatus.NOT_FOUND, "Invalid URL path: not a recognized HTTP API endpoint"
+            )
+        handler = methods.get(request.method)
+        if handler is None:
+            allowed = {"Allow": ",".join(["OPTIONS", *methods])}
+            if request.method == "OPTIONS":
+                return Response(headers=allowed)
+            text = f"method {request.method} not allowed"
+            raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
+        req = ConsulRequest(request, name, self._require_user)
+        if query:
+            self._check(req)
+        # As in Consul, the status is public. The handler of a heartbeat verifies its secret.
+        is_heartbeat = path == "catalog/register" and bool(request.headers.get(SECRET_HEADER))
+        access = Access.OPEN if is_heartbeat or path.startswith("status/") else Access.ACL
+        return Route(partial(self._serve, handler, req), access, req.token)
+
+    async def _serve(
+        self, handler: Handler, req: ConsulRequest, client: AuthenticatedRequest
+    ) -> Response | Wait:
+        request = req.request
+        req.permissions = client.permissions
+        if is_foreign := req.index and await self._has_foreign_index(req):
+            req.index = 0
+            await asyncio.sleep(min(req.requested_wait_s(), limits.FOREIGN_INDEX_WAIT_S))
+            await req.authenticate(self._authenticator)
+        was_open = not self._authenticator.enabled
+        result: ConsulResult | Wait | WrongDatacenterError
+        try:
+            result = await handler(req)
+        except WrongDatacenterError as redirect:
+            result = redirect.with_traceback(None)
+        if isinstance(result, Wait):
+            needs_leader = req.index and req.max_stale_s < math.inf
+            return self._blocked_reads.guard(result, req.max_stale_s) if needs_leader else result
+        if not isinstance(result, ConsulResult):
+            return await self._forwarder.forward_to_named(result, req)
+        denies = self._authenticator.enabled
+        if was_open and denies and request.method == "GET" and not req.index:
+            return await self._respond(request)  # its token was ignored, so lists would be empty
+        contact_ms = last_contact_ms(self._registry)
+        response = await respond(req, result, contact_ms=contact_ms, denies=denies)
+        if request.is_repeated and not is_foreign:
+            response.dependencies = dependencies_of(req, result, self._registry, contact_ms)
+        return response
+
+    async def _has_foreign_index(self, req: ConsulRequest) -> bool:
+        """Returns whether no member has reached the client's index, which then comes from Consul or
+        from before a restore. No change would exceed it."""
+        # The index of the event list is a hash.
+        if not self._is_ahead(req) or req.request.path == "/v1/event/list":
+            return False
+        # Without a leader, this fails. The member could otherwise only block on an index that may
+        # never be reached, or return an older result than the client has.
+        await self._member.linearize()
+        return self._is_ahead(req)
+
+    def _is_ahead(self, req: ConsulRequest) -> bool:
+        member, is_acl = self._member, req.request.path.startswith("/v1/acl/")
+        return req.index > (member.users.state.acl.revision if is_acl else member.revision)
+
+    def _find(self, path: str) -> tuple[dict[str, Handler], str]:
+        """Returns the path's handlers by method, and the name that follows the route."""
+        methods = self._exact.get(unquote(path) if "%" in path else path)
+        if methods is not None:
+            return methods, ""
+        for start in self._prefixes.get(path.partition("/")[0], []):
+            if path.startswith(start):
+                name = path[len(start) :]
+                name = unquote(name, errors="surrogateescape") if "%" in name else name
+                return self._prefixed[start], name
+        return {}, ""
+
+    def _check(self, req: ConsulRequest) -> None:
+        """Validates the query parameters common to all endpoints."""
+        for name, what in _ENTERPRISE.items():
+            if req.text(name):
+                raise ApiError(
+                    HTTPStatus.BAD_REQUEST,
+                    f'Invalid query parameter: "{name}" - {what} a Consul Enterprise feature',
+                )
+        req.parse_consistency()
+        if req.text("dc") and not self._forwarder.knows(req.text("dc")):
+            raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
