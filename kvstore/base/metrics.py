@@ -225,6 +225,12 @@ class Metrics(Collector):
             "The total number of event loop iterations that took more than 50 ms.",
             registry=registry,
         )
+        self.task_failures = Counter(
+            "kvstore_background_task_failures_total",
+            "The total number of unexpected exceptions in each background task.",
+            ["task"],
+            registry=registry,
+        )
         self.health_check = Gauge(
             "etcd_server_healthcheck",
             "The result of each kind of healthcheck.",

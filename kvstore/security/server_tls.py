@@ -12,7 +12,6 @@ from prometheus_client.registry import Collector
 
 from kvstore.base.metrics import by_label
 from kvstore.base.network.name_lookups import connect_async
-from kvstore.base.tasks import cancel_and_wait
 from kvstore.security.credentials import Credentials
 from kvstore.security.handshake import ConnectionRejectedError, HandshakePool, HandshakeProtocol
 from kvstore.security.handshake_errors import describe_error
@@ -86,17 +85,14 @@ class Security(Collector):
             if settings is not None
         }
         self._shared = TlsAcceptorShared()
-        self._expiry_task: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
         """Loads all files. Raises BadFileError if one is unusable."""
         for credentials in self._sides.values():
             await credentials.open()
-        self._expiry_task = asyncio.get_running_loop().create_task(self._check_daily())
 
     async def close(self) -> None:
         """Cancels handshakes in progress. Established connections stay open."""
-        await cancel_and_wait(self._expiry_task)
         self._shared.close()
 
     def clients(self, kind: str) -> TlsAcceptor:
@@ -111,7 +107,8 @@ class Security(Collector):
         """Creates the dialer for connections to peers."""
         return TlsDialer(self._shared.handshake_pool, self._sides["peer"])
 
-    async def _check_daily(self) -> None:
+    async def check_expiry_daily(self) -> None:
+        """Warns about certificates that expire soon, until it is canceled."""
         while True:
             await asyncio.sleep(EXPIRY_CHECK_S)
             for credentials in self._sides.values():

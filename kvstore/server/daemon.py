@@ -48,7 +48,7 @@ from kvstore.server.shutdown import (
     until,
 )
 from kvstore.server.startup import start_grpc_server
-from kvstore.server.systemd import Supervisor
+from kvstore.server.systemd import ServiceManager
 from kvstore.server.watchdog import Watchdog
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.maintenance.cleanup import cleaning_up
@@ -98,13 +98,13 @@ async def run(
     if config.stop_on_stdin_eof:
         listen_for_eof(stop_requested)
     server = _Server(config, make_member)
-    supervisor = Supervisor(os.environ)
-    supervisor.starting()
+    service_manager = ServiceManager(os.environ)
+    service_manager.starting()
     # Start, and serve until shutdown is requested or the member stops by itself.
     try:
         if await until(server.start(), stop_requested.wait()):
-            supervisor.ready(f"serving clients as {config.member.name}")
-            with short_collections():
+            service_manager.ready(f"serving clients as {config.member.name}")
+            async with short_collections(server.member.supervisor):
                 reason = await until(server.member.wait_stopped(), stop_requested.wait())
             code = report_stop(reason)
         else:
@@ -115,7 +115,7 @@ async def run(
     except Exception:
         _LOG.exception("stopping because of an unexpected error; please report it")
         code = ExitCode.FAILED
-    supervisor.stopping(f"stopping with exit code {int(code)}")
+    service_manager.stopping(f"stopping with exit code {int(code)}")
     if watchdog is not None:
         watchdog.begin_shutdown()
     # Shut down, with a timeout.
@@ -179,6 +179,10 @@ class _Server:
             self._metrics.registry.register(self._security)
         cipher = await startup.open_cipher(config.secrets_key_file)
         self.member = member = self._create_member()
+        if self._security is not None:
+            await self._process.enter_async_context(
+                member.supervisor.running("certificate expiry", self._security.check_expiry_daily)
+            )
         startup.record_crashes(config.member.data_dir)
         # Starting the member can take hours, so serve HTTP probes meanwhile.
         probed, tls = [*ports.http, *ports.metrics], self._tls_acceptor("http")
@@ -202,7 +206,7 @@ class _Server:
             if running := component(context):
                 await self._components.enter_async_context(running)
         await self._components.enter_async_context(
-            cleaning_up(member, api.authenticator.discard_expired_tokens)
+            cleaning_up(member, "token cleanup", api.authenticator.discard_expired_tokens)
         )
         if audit_log := api.authenticator.audit_log:
             self._process.callback(audit_log.close)
@@ -221,8 +225,8 @@ class _Server:
         if config.root_password:
             startup.report_authentication(member)
         if (request := config.member.data_dir / root_password.FILE_NAME).exists():
-            resetting = root_password.reset(member, request, config.logins.bcrypt_cost)
-            self._components.callback(asyncio.create_task(resetting).cancel)
+            reset = partial(root_password.reset, member, request, config.logins.bcrypt_cost)
+            self._components.callback(member.supervisor.start_once("password reset", reset).cancel)
 
         http = HttpServers(config, context)
         self._components.callback(http.cancel_requests)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import gc
 import time
-from contextlib import AbstractContextManager
+from contextlib import AbstractAsyncContextManager
 from typing import Final
 
-from kvstore.base.tasks import running
+from kvstore.base.supervisor import Supervisor
 
 GC_THRESHOLDS: Final = (5_000, 2, 5_000)
 """Keeps garbage collections rare, and each to about 100,000 objects at most. Reference counting
@@ -20,14 +20,14 @@ _CHECK_CPU_S: Final = 0.02
 """The CPU time between checks. A check visits every young object, and an idle process adds few."""
 
 
-def short_collections() -> AbstractContextManager[object]:
+def short_collections(supervisor: Supervisor) -> AbstractAsyncContextManager[None]:
     """Sets the thresholds, and returns a context that limits the youngest generation.
 
     Python compares the threshold with allocations minus deallocations. While new objects replace
     old ones, as in a cache, it never collects, and the next collection must scan all of them.
     """
     gc.set_threshold(*GC_THRESHOLDS)
-    return running(_limit_young_objects())
+    return supervisor.running("garbage collection", _limit_young_objects)
 
 
 async def _limit_young_objects() -> None:

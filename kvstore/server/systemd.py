@@ -18,7 +18,7 @@ _START_BEAT_S = 10.0
 _RETRY_S = 0.1
 
 
-class Supervisor:
+class ServiceManager:
     """The service manager that started this process, if it accepts notifications."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:

@@ -107,7 +107,8 @@ def test_every_task_is_documented_and_has_a_case():
         if "statemachine" not in path.parts and writes.search(path.read_text())
     }
     assert writers - WITHOUT_SUCH_TASKS - CASES.keys() == set()
-    table = (ROOT / "docs/internals/background-tasks.md").read_text().partition("## ")[0]
+    page = (ROOT / "docs/internals/background-tasks.md").read_text()
+    table = page.partition("## Outdated state")[2].partition("## ")[0]
     assert set(re.findall(r"`kvstore/(\S+)`", table)) == CASES.keys()
     for case in CASES.values():
         file, _, name = case.rpartition(" ")

@@ -13,7 +13,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
-from kvstore.base.async_interface import in_background
 from kvstore.errors import Code, EtcdError
 from kvstore.store.backup.interface import MARK, MAX_GAP_MS, TimeMark, unpack_marks
 from kvstore.store.member.interface import Member
@@ -136,5 +135,5 @@ async def recording_marks(member: Member) -> AsyncIterator[None]:
     recorder = MarkRecorder(member)
     member.cluster.register_rpc(_RPC, recorder.serve)
     member.maintenance.backups.time_marks = recorder
-    async with in_background(recorder.run, "time marks"):
+    async with member.supervisor.running("time marks", recorder.run):
         yield

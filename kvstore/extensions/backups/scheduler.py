@@ -12,7 +12,6 @@ from typing import Any, Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.base.async_interface import in_background
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.job import BackupJobs, JobError
 from kvstore.extensions.backups.schedule import GoodBackup, MemberStatus, newest, next_member
@@ -48,7 +47,7 @@ class Scheduler(Collector):
     async def running(self) -> AsyncIterator[None]:
         """Runs the schedule. On exit, abandons a backup in progress."""
         self._member.cluster.register_rpc(BACKUP_STATUS, self._report)
-        async with in_background(self._run, "backup schedule"):
+        async with self._member.supervisor.running("backup schedule", self._run):
             yield
 
     def collect(self) -> Iterator[Metric]:

@@ -71,7 +71,10 @@ async def _running(
         await delete_expired_tokens(context.member, datacenter)
         await delete_orphaned_notes(context.member, consul.kv_prefix)
 
-    async with cleaning_up(context.member, cleanup), AsyncExitStack() as connections:
+    async with (
+        cleaning_up(context.member, "consul cleanup", cleanup),
+        AsyncExitStack() as connections,
+    ):
         if datacenters is not None:
             connections.push_async_callback(datacenters.close)
             # They close before the API does, which would otherwise wait for forwarded requests.

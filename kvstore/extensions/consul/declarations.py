@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.async_interface import in_background, load
+from kvstore.base.async_interface import load
 from kvstore.base.audit_events import CHANGE, AuditRule, AuditRules, listed
 from kvstore.model.interface import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_of_key
 from kvstore.registry.interface import TableSpec
@@ -29,7 +29,6 @@ def expire_checks(context: ComponentContext) -> None:
 
     async def run() -> None:
         """Loads the code only once the cluster has a node or a TTL check."""
-        catalog.subscribe_table(CONSUL_CATALOG_PREFIX, lambda _changes: changed.set())
         while not catalog.table(CONSUL_CATALOG_PREFIX).by_key:
             await changed.wait()
             changed.clear()
@@ -39,7 +38,8 @@ def expire_checks(context: ComponentContext) -> None:
         await run_without_api(context.http_context())
 
     if not context.sockets["listen-consul"]:
-        context.while_serving.append(in_background(run, "consul checks"))
+        catalog.subscribe_table(CONSUL_CATALOG_PREFIX, lambda _changes: changed.set())
+        context.while_serving.append(context.member.supervisor.running("consul checks", run))
 
 
 # ---- audit rules --------------------------------------------------------------------------------

@@ -82,8 +82,9 @@ async def _running(identities: IdentityConfig, context: ComponentContext) -> Asy
     context.metrics.registry.register(quotas)
     context.metrics.registry.register(discovery)
     context.on_shutdown.append(discovery.close)
+    cleanup = partial(delete_old_records, context.member)
     try:
-        async with cleaning_up(context.member, partial(delete_old_records, context.member)):
+        async with cleaning_up(context.member, "mesh cleanup", cleanup):
             yield
     finally:
         await quotas.close()

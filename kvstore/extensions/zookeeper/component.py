@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import importlib
 import os
@@ -12,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvstore.base.async_interface import cancel_and_wait, load
+from kvstore.base.async_interface import load
 from kvstore.base.extension import prefix_flags
 from kvstore.base.memory import SMALL_BYTES
 from kvstore.base.parsing.text_files import read_text
@@ -210,8 +209,8 @@ async def _serving(
     member = context.member
     async with contextlib.AsyncExitStack() as stack:
         server = ZooKeeperServer(member, settings.prefix, settings)
-        protection = asyncio.create_task(member.users.keep_protected(settings.prefix))
-        stack.push_async_callback(cancel_and_wait, protection)
+        protect = partial(member.users.keep_protected, settings.prefix)
+        await stack.enter_async_context(member.supervisor.running("zookeeper protection", protect))
         server.start()
         stack.push_async_callback(server.stop)
         if settings.services_path:

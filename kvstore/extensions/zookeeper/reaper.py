@@ -7,24 +7,19 @@ idempotent, and followers wait a little so that usually only the leader proposes
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
 from kvstore.base.async_interface import wait_event
-from kvstore.errors import EtcdError, detach
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.store.member.interface import Ages
 from kvstore.store.statemachine import Job
 from kvstore.store.statemachine.znodes import Reap, TreeView
 
-_LOG = logging.getLogger(__name__)
-
 SCAN_INTERVAL_S: Final = 10.0
 _FOLLOWER_DELAY_S: Final = 0.1
 _START_GRACE_S: Final = 60.0
-_RETRY_S: Final = 0.5
 _CONCURRENT_COMMANDS: Final = 128
 _MAX_ENDED_SESSIONS: Final = 10_000
 """Beyond this number of ended sessions, a scan finds them instead."""
@@ -37,6 +32,11 @@ def _with_ephemerals(session_ids: set[int], tree: TreeView) -> Job[list[int]]:
         if paths and tree.session(session_id) is None:
             found.append(session_id)
     return found
+
+
+async def _repeat(work: Callable[[], Awaitable[None]]) -> None:
+    while True:
+        await work()
 
 
 class Reaper:
@@ -71,21 +71,10 @@ class Reaper:
         """Runs until it is canceled."""
         await self._tree.ready()
         # Locks and elections wait for the end of a session, so it must not queue behind cleanup.
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._repeat(self._reap_sessions))
-            tasks.create_task(self._repeat(self._reap_nodes))
-
-    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
-        while True:
-            try:
-                await work()
-            except EtcdError as error:
-                detach(error)
-                _LOG.debug("cannot delete expired ZooKeeper nodes: %s", error)
-                await asyncio.sleep(_RETRY_S)
-            except Exception:
-                _LOG.exception("cannot delete expired ZooKeeper nodes")
-                await asyncio.sleep(_RETRY_S)
+        async with self._tree.member.supervisor.scope("zookeeper") as supervisor:
+            supervisor.start("ended sessions", partial(_repeat, self._reap_sessions))
+            supervisor.start("expired nodes", partial(_repeat, self._reap_nodes))
+            await asyncio.Future()
 
     async def _reap_sessions(self) -> None:
         member = self._tree.member
@@ -99,7 +88,7 @@ class Reaper:
                 await self._close(await self._tree.scan(TreeView.orphaned_sessions))
             else:
                 await self.close_sessions(ended)
-        except EtcdError:
+        except Exception:
             self._scan_at = 0.0
             raise
 

@@ -10,6 +10,7 @@ import asyncio
 from functools import partial
 
 from kvstore.base.metrics import Metrics
+from kvstore.base.supervisor import Supervisor
 from kvstore.base.tasks import shielded
 from kvstore.store.member.callbacks import Done, awaited
 from kvstore.store.member.config import MemberConfig
@@ -50,6 +51,8 @@ class Member:
         status       reports of the member's condition
         users        users, roles and permissions
 
+    Its `supervisor` owns the background tasks, including those of the layers above the member.
+
     Frequent operations take a callback (`done(value, error)`, called exactly once on the loop),
     which avoids a task and a future; infrequent ones are coroutines. If an operation has both
     forms, `x` takes the callback and `x_async` is the coroutine, which returns the value or raises
@@ -72,6 +75,7 @@ class Member:
         self._network = network
         self._metrics = metrics or Metrics()
         self._host = host or OsHost(self._metrics.backend_commit_seconds.time)
+        self.supervisor = Supervisor(self._metrics.task_failures)
         self.member_id = 0
         self.waits_for = ""  # what a slow startup is waiting for, for display
         self._stop_reason: asyncio.Future[StopReason] | None = None
@@ -94,6 +98,7 @@ class Member:
             self.header,
             self._host,
             self._network,
+            self.supervisor,
             self._fail,
             report_waiting,
         )
@@ -111,7 +116,12 @@ class Member:
         self.renewals = PendingRenewals(self, self.leases, self.users, runtime.core.rounds)
         self.restored = RestoredStart(self, runtime.opened.directory_id, self.cluster.update)
         self.maintenance: Maintenance = Maintenance(
-            self, runtime, self.cluster.propagation, self.restored, protection
+            self,
+            runtime,
+            self.supervisor.scope("maintenance"),
+            self.cluster.propagation,
+            self.restored,
+            protection,
         )
         self.admission: WriteAdmission = WriteAdmission(
             self, runtime, self.maintenance.quota, self.maintenance.features
@@ -126,6 +136,7 @@ class Member:
             self._stopped = True
             await self.maintenance.stop()
             await runtime.stop(clean=True)
+            await self.supervisor.stop()
             if not isinstance(error, OSError):
                 raise
             urls = ", ".join(self.config.listen_peer_urls)
@@ -144,6 +155,7 @@ class Member:
         await self.admission.close()
         await self.maintenance.stop()
         await self._runtime.stop(clean=clean)
+        await self.supervisor.stop()
         if not stop_reason.done():
             stop_reason.set_result(reason)
 

@@ -18,6 +18,7 @@ from typing import Any
 from kvstore.base import faults
 from kvstore.base.memory import MEMORY
 from kvstore.base.metrics import Metrics
+from kvstore.base.supervisor import Supervisor
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.core import MemberCore
 from kvstore.store.member.data.backups import Backups
@@ -80,6 +81,7 @@ async def launch(
     header: Callable[[int], bytes],
     host: Host,
     network: PeerNetwork,
+    supervisor: Supervisor,
     fail: Callable[[StopReason], None],
     report_waiting: Callable[[str], None],
 ) -> MemberRuntime:
@@ -92,7 +94,9 @@ async def launch(
     try:
         opened = await open_member(config, host, copies, network, report_waiting)
         try:
-            return MemberRuntime(config, metrics, header, host, opened, copies, network, fail)
+            return MemberRuntime(
+                config, metrics, header, host, opened, copies, network, supervisor, fail
+            )
         except BaseException:
             await copies.run(opened.files.close)
             raise
@@ -113,6 +117,7 @@ class MemberRuntime:
         opened: OpenedMember,
         copies: Worker,
         network: PeerNetwork,
+        supervisor: Supervisor,
         fail: Callable[[StopReason], None],
     ) -> None:
         # Settings, and threads for blocking work.
@@ -126,6 +131,7 @@ class MemberRuntime:
         self.cluster_id = opened.cluster_id
         self.member_id = opened.member_id
         self.timing = Timing(config.heartbeat_ms, max(2, config.election_ms // config.heartbeat_ms))
+        self._supervisor = supervisor
         self._fail = fail
         self._loop = asyncio.get_running_loop()
         self._seeds = opened.seeds
@@ -141,7 +147,6 @@ class MemberRuntime:
         """Whether `stop` is waiting for the last writes and syncs, or was canceled meanwhile."""
         self._counters = CoreCounters(metrics)
         self._campaigns_first = opened.campaigns_first and config.initial_election_tick_advance
-        self._install: asyncio.Task[None] | None = None
         self._sweep_delayed = False
         self._sweep_slices = 0
         """The number of sweep slices since the last delay."""
@@ -176,16 +181,18 @@ class MemberRuntime:
         self.peer_rpc = PeerRpcClient(
             self.peers, own, lambda: self.core.leader_id, self.timing.request_s
         )
-        self.space = DiskSpace(self)
-        self.snapshots = Snapshots(self)
+        self.space = DiskSpace(self, supervisor.scope("disk space"))
+        self.snapshots = Snapshots(self, supervisor.scope("snapshots"))
         self.streams = StoreStreams(self, partial(host.worker, "kvstore-stream"))
         self.backups = Backups(self)
         self.swaps = StoreSwaps(self)
-        self.sender = SnapshotSender(self, partial(host.worker, "kvstore-stream"))
+        self.sender = SnapshotSender(
+            self, supervisor.scope("snapshot sender"), partial(host.worker, "kvstore-stream")
+        )
         self.installer = SnapshotInstaller(self)
         self.scrubber = Scrubber(self)
         marker = ConflictMarker(config, host, self.log_reads, self.member_id)
-        self._peer_history = PeerHistoryCheck(self, marker, fail)
+        self._peer_history = PeerHistoryCheck(self, supervisor.scope("peer history"), marker, fail)
 
     @property
     def repairing(self) -> bool:
@@ -475,15 +482,13 @@ class MemberRuntime:
 
     def begin_install(self, persist: Persist) -> None:
         """Installs a received snapshot in the background. A failure stops the member."""
+        self._supervisor.start_once("snapshot installation", partial(self._install, persist))
 
-        def report(task: asyncio.Task[None]) -> None:
-            error = None if task.cancelled() else task.exception()
-            if error is not None:
-                self.loop.fail(error)
-
-        task = self._loop.create_task(self.installer.install(persist))
-        task.add_done_callback(report)
-        self._install = task
+    async def _install(self, persist: Persist) -> None:
+        try:
+            await self.installer.install(persist)
+        except Exception as error:
+            self.loop.fail(error)
 
     def reserve_segment(self, size_bytes: int, write: Callable[[], None]) -> None:
         """Calls `write` once there is disk space for another WAL segment."""

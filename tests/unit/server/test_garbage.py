@@ -8,6 +8,8 @@ import time
 
 import pytest
 
+from kvstore.base.metrics import Metrics
+from kvstore.base.supervisor import Supervisor
 from kvstore.server.garbage import short_collections
 from tests.support.event_loops import on_loop
 
@@ -16,7 +18,7 @@ from tests.support.event_loops import on_loop
 def test_objects_that_replace_older_ones_do_not_pile_up(replaced: int, is_collected: bool) -> None:
     async def replace() -> bool:
         cache = [[at] for at in range(replaced)]
-        with short_collections():
+        async with short_collections(Supervisor(Metrics().task_failures)):
             gc.collect(1)
             for at in range(replaced):
                 cache[at] = [at]
@@ -47,7 +49,7 @@ def test_checks_follow_the_cpu_time(monkeypatch, cpu_share: float, checks: int) 
         monkeypatch.setattr(time, "process_time", lambda: 1 + cpu_share * (loop.time() - start))
         monkeypatch.setattr(gc, "set_threshold", lambda *_: None)
         monkeypatch.setattr(gc, "get_objects", lambda generation: visits.append(generation) or [])
-        with short_collections():
+        async with short_collections(Supervisor(Metrics().task_failures)):
             await asyncio.sleep(3.05)
         monkeypatch.undo()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.server.systemd import Supervisor
+from kvstore.server.systemd import ServiceManager
 from tests.support.event_loops import on_loop
 
 
@@ -31,14 +31,14 @@ async def test_startup_watchdog_and_shutdown_are_notified(
                 pass
             assert said == expected
 
-        supervisor = Supervisor(environ)
-        supervisor.starting()
+        manager = ServiceManager(environ)
+        manager.starting()
         await wait_for_message(b"EXTEND_TIMEOUT_USEC=90000")
-        supervisor.ready("serving")
+        manager.ready("serving")
         await wait_for_message(b"READY=1\nSTATUS=serving", before=b"EXTEND_TIMEOUT_USEC=90000")
         for _ in range(3):
             await wait_for_message(b"WATCHDOG=1")
-        supervisor.stopping("leaving")
+        manager.stopping("leaving")
         await wait_for_message(b"STOPPING=1\nSTATUS=leaving", before=b"WATCHDOG=1")
 
 
@@ -48,13 +48,13 @@ async def test_startup_watchdog_and_shutdown_are_notified(
 )
 @on_loop
 async def test_missing_service_manager_is_harmless(environ: dict[str, str]) -> None:
-    supervisor = Supervisor(environ)
-    supervisor.starting()
-    supervisor.ready("serving")
-    supervisor.stopping("leaving")
+    manager = ServiceManager(environ)
+    manager.starting()
+    manager.ready("serving")
+    manager.stopping("leaving")
 
 
 def test_watchdog_of_another_process_is_ignored() -> None:
     environ = {"NOTIFY_SOCKET": "/x", "WATCHDOG_USEC": "9000000"}
-    assert Supervisor(environ)._watchdog_s == 9
-    assert Supervisor(environ | {"WATCHDOG_PID": "1"})._watchdog_s == 0
+    assert ServiceManager(environ)._watchdog_s == 9
+    assert ServiceManager(environ | {"WATCHDOG_PID": "1"})._watchdog_s == 0

@@ -50,13 +50,15 @@ _LOG = logging.getLogger(__name__)
 async def run_without_api(context: ServerContext) -> None:
     """Expires checks, and invalidates the sessions that depend on them, until canceled."""
     view = ConsulView(context.member, context.registry.catalog)
+    reaper = CheckReaper(context, view, Registrar(context, view), has_api=False)
+    sessions = SessionChecks(context, view, Leases(context.member))
     view.start()
     try:
-        await asyncio.gather(
-            view.keys.run(),
-            CheckReaper(context, view, Registrar(context, view), has_api=False).run(),
-            SessionChecks(context, view, Leases(context.member)).run(),
-        )
+        async with context.member.supervisor.scope("consul") as supervisor:
+            supervisor.start("nodes", view.keys.run)
+            supervisor.start("checks", reaper.run)
+            supervisor.start("sessions", sessions.run)
+            await asyncio.Future()
     finally:
         view.stop()
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 
-from kvstore.base.async_interface import in_background
 from kvstore.extensions.consul.dns.answers import ConsulAnswerBuilder
 from kvstore.extensions.consul.dns.other_datacenters import RemoteAnswerBuilder
 from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
@@ -41,7 +40,7 @@ async def serving_names(server: DnsServer, context: ComponentContext) -> AsyncIt
         may_read = responder.authorized_catalog.may_read
         responder.remote = RemoteAnswerBuilder(server.settings, datacenters, cache, may_read)
     add_zone(responder, server.settings, () if cache is None else cache.remotes)
-    async with in_background(queries.run, "prepared queries"):
+    async with context.member.supervisor.running("prepared queries", queries.run):
         try:
             yield
         finally:

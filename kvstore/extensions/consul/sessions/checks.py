@@ -13,11 +13,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
 from kvstore.base.async_interface import cancel_and_wait
-from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import ALIVE
 from kvstore.extensions.consul.catalog.view import ConsulView, topic_of
@@ -33,7 +33,6 @@ from kvstore.store.statemachine import MEMBER
 from kvstore.store.statemachine.consul.records import SESSIONS, Session
 
 _LOG = logging.getLogger(__name__)
-_RETRY_S: Final = 0.5
 _MISSING: Final = "Missing"
 
 
@@ -76,7 +75,6 @@ class SessionChecks:
 
     async def run(self) -> None:
         """Monitors the sessions until canceled."""
-        PRINCIPAL.set(MEMBER)
         try:
             await sync_keys(
                 self._member, SESSIONS, prefix_end(SESSIONS), self._loaded, self._changed
@@ -98,25 +96,25 @@ class SessionChecks:
     def _start(self, kv: Any) -> None:
         session = Session.read(kv.value)
         if session is not None and kv.lease and _depends_on_catalog(session):
-            self._monitors[kv.key] = asyncio.create_task(self._monitor(session, kv.lease))
+            monitor = partial(self._monitor, kv.key, session, kv.lease)
+            self._monitors[kv.key] = self._member.supervisor.start("consul session checks", monitor)
 
     def _stop(self, key: bytes) -> None:
         if task := self._monitors.pop(key, None):
             task.cancel()
 
-    async def _monitor(self, session: Session, lease: int) -> None:
-        """Waits for the session to fail, then revokes its lease."""
-        failure = ""
-        while not self._view.change_index.closed:
-            try:
-                failure = failure or await self._wait_for_failure(session)
-                if failure:
-                    _LOG.info("invalidating Consul session %r: %r", session.id, failure)
-                    await self._leases.revoke(lease)
-                return
-            except EtcdError as error:
-                _LOG.debug("cannot monitor Consul session %r: %s; retrying", session.id, error)
-                await asyncio.sleep(_RETRY_S)
+    async def _monitor(self, key: bytes, session: Session, lease: int) -> None:
+        """Waits for the session to fail, then has its lease revoked."""
+        PRINCIPAL.set(MEMBER)
+        if failure := await self._wait_for_failure(session):
+            _LOG.info("invalidating Consul session %r: %r", session.id, failure)
+            # The failure is final, so a retry must not examine the checks again.
+            revoke = partial(self._revoke, lease)
+            self._monitors[key] = self._member.supervisor.start("consul session revocation", revoke)
+
+    async def _revoke(self, lease: int) -> None:
+        PRINCIPAL.set(MEMBER)
+        await self._leases.revoke(lease)
 
     async def _wait_for_failure(self, session: Session) -> str:
         """Returns the reason for the failure, or "" if the member is stopping."""

@@ -44,7 +44,7 @@ class QuotaService(Collector):
         self._table = api.table
         self._components: QuotaComponents | None = None
         self._opening = asyncio.Lock()
-        self._preload_task: asyncio.Task[QuotaComponents] | None = None
+        self._preload_task: asyncio.Task[None] | None = None
         self._authenticator = api.authenticator
         self._member.cluster.register_rpc(_GRANTS, self._grant)
         gateway = api.parts.get(GatewayService)
@@ -61,7 +61,7 @@ class QuotaService(Collector):
         """Preloads the implementation once keys exist. Gateways time out after 0.5 s, and the
         import can take that long on a busy host."""
         if self._preload_task is None and self._catalog.table(GATEWAY_PREFIX).by_key:
-            self._preload_task = asyncio.get_running_loop().create_task(self.components())
+            self._preload_task = self._member.supervisor.start("gateway preload", self.components)
 
     def _check(self, call: Call) -> UnaryResult:
         """Handles a Check request. Any authenticated user may call it, because the request must

@@ -55,18 +55,14 @@ class UsageRecorder:
         self._member = member
         self._authorizer = authorizer
         self._lock = asyncio.Lock()
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._task = member.supervisor.start("gateway usage", self._run)
 
     async def _run(self) -> None:
         while True:
             # Requests are attributed to the hour in which they are persisted.
             to_hour_s = (HOUR_MS - self._member.wall_ms() % HOUR_MS) / 1000
             await asyncio.sleep(min(USAGE_S, max(1.0, to_hour_s - 1.0)))
-            try:
-                await self.write()
-            except EtcdError as error:
-                _LOG.debug("cannot persist usage counters, will retry: %s", error)
-                detach(error)
+            await self.write()
 
     async def write(self) -> None:
         """Persists all usage so far. Raises if that is currently impossible.

@@ -32,7 +32,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from kvstore.base.tasks import TaskSet, cancel_and_wait, shielded
+from kvstore.base.supervisor import Supervisor
+from kvstore.base.tasks import shielded
 from kvstore.store.member.data.disk_account import DiskAccount, Reservation
 from kvstore.store.member.data.disk_usage import DiskUsage
 from kvstore.store.member.data.storage_context import StorageContext
@@ -92,8 +93,9 @@ class _Runtime(StorageContext, Protocol):
 class DiskSpace:
     """Reserves and frees the disk space of one member."""
 
-    def __init__(self, runtime: _Runtime) -> None:
+    def __init__(self, runtime: _Runtime, supervisor: Supervisor) -> None:
         self._runtime = runtime
+        self._supervisor = supervisor
         self._files = runtime.opened.files
         self.account = DiskAccount(
             self._files.usage(), self._files.store_sizes, runtime.config.wal_segment_bytes
@@ -102,17 +104,15 @@ class DiskSpace:
         self.is_log_waiting = False
         self._freeing = asyncio.Lock()
         self._measured = asyncio.Event()
-        self._task: asyncio.Task[None] | None = None
-        self._waits = TaskSet()
         self.update(self.account.usage)
 
     def start(self) -> None:
         """Starts freeing space in the background."""
-        self._task = asyncio.get_running_loop().create_task(self._keep_space_free())
+        self._supervisor.start("freeing", self._keep_space_free)
 
     async def stop(self) -> None:
         """Stops freeing space, and abandons a log write that waits for its segment."""
-        await cancel_and_wait(self._task, *self._waits)
+        await self._supervisor.stop()
 
     def update(self, usage: DiskUsage) -> None:
         """Takes over a measurement."""
@@ -174,7 +174,7 @@ class DiskSpace:
 
     def reserve_segment(self, size_bytes: int, write: Callable[[], None]) -> None:
         """Calls `write`, which starts a log segment, once there is space for the segment."""
-        self._waits.spawn(self._reserve_segment(size_bytes, write))
+        self._supervisor.start("log segment", partial(self._reserve_segment, size_bytes, write))
 
     async def _reserve_segment(self, size_bytes: int, write: Callable[[], None]) -> None:
         try:
@@ -212,10 +212,6 @@ class DiskSpace:
                 self._runtime.loop.fail(error)
             except StorageError as error:
                 _LOG.error("cannot free disk space: %s", error)
-                await asyncio.sleep(SNAPSHOT_RETRY_S)
-            except Exception:
-                # Keep trying, or the log would wait forever.
-                _LOG.exception("cannot free disk space; retrying")
                 await asyncio.sleep(SNAPSHOT_RETRY_S)
             self._measured.clear()
 

@@ -13,7 +13,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from kvstore.base.tasks import cancel_and_wait, shielded
+from kvstore.base.supervisor import Supervisor
+from kvstore.base.tasks import shielded
 from kvstore.errors import EtcdError
 from kvstore.store.member.core import MemberCore
 from kvstore.store.member.data.member_files import SnapshotFile
@@ -68,11 +69,15 @@ class _Content:
 class SnapshotSender:
     """Runs at most one transfer per follower."""
 
-    def __init__(self, runtime: _Runtime, make_worker: Callable[[], Worker]) -> None:
+    def __init__(
+        self, runtime: _Runtime, supervisor: Supervisor, make_worker: Callable[[], Worker]
+    ) -> None:
+        self._supervisor = supervisor
         self._make_worker = make_worker
         self._runtime = runtime
         self._files = runtime.opened.files
-        self._sends: dict[int, asyncio.Task[None]] = {}
+        self._recipients: set[int] = set()
+        """The followers with a transfer in progress."""
         self._replayed_to: dict[int, int] = {}
         """For each follower, the last index when its latest transfer ended. It replays the log up
         to there, so that it makes progress even if transfers are slow or fail."""
@@ -93,38 +98,46 @@ class SnapshotSender:
 
     async def stop(self) -> None:
         """Cancels the transfers in progress."""
-        await cancel_and_wait(*self._sends.values())
+        await self._supervisor.stop()
 
     def send(self, peer_id: int) -> None:
         """Sends a snapshot to a follower in the background, and reports the outcome to Raft."""
-        if peer_id in self._sends:
-            return
-        task = asyncio.get_running_loop().create_task(self._send(peer_id))
-        self._sends[peer_id] = task
+        if peer_id not in self._recipients:
+            self._recipients.add(peer_id)
+            self._supervisor.start_once("transfer", partial(self._send_and_report, peer_id))
 
-    async def _send(self, peer_id: int) -> None:
+    async def _send_and_report(self, peer_id: int) -> None:
+        try:
+            sent = await self._send(peer_id)
+        except Exception:
+            # Raft waits for the outcome, and then decides whether to retry.
+            await self._report(peer_id, None)
+            raise
+        await self._report(peer_id, sent)
+
+    async def _send(self, peer_id: int) -> int | None:
+        """Returns the snapshot's index if the follower has accepted it."""
         runtime = self._runtime
-        sent: int | None = None
         try:
             is_large = self._files.store_sizes().in_use_bytes >= LIVE_SNAPSHOT_MIN_BYTES
             if is_large and peer_id not in self._failed_streams:
-                sent = await self._send_live(peer_id)
-            else:
-                self._failed_streams.discard(peer_id)
-                sent = await self._send_file(peer_id)
+                return await self._send_live(peer_id)
+            self._failed_streams.discard(peer_id)
+            return await self._send_file(peer_id)
         except StoreCorruptError as error:
             runtime.loop.fail(error)
         except (StorageError, EtcdError, RaftError, OSError, EOFError, TimeoutError) as error:
             _LOG.warning("could not send a snapshot to %x: %s", peer_id, error)
-        except Exception:
-            # Raft waits for the outcome, so it must be reported after any error.
-            _LOG.exception("could not send a snapshot to %x", peer_id)
         finally:
             runtime.snapshots.sent.pop(peer_id, None)
+        return None
+
+    async def _report(self, peer_id: int, sent: int | None) -> None:
+        runtime = self._runtime
         if sent is None:
             await asyncio.sleep(SNAPSHOT_SEND_RETRY_S)
         # Do this first, because Raft may request the next snapshot as soon as it knows the outcome.
-        del self._sends[peer_id]
+        self._recipients.remove(peer_id)
         self._replayed_to[peer_id] = runtime.core.raft.last_index
         runtime.core.raft.report_snapshot(peer_id, sent)
         runtime.loop.wake()

@@ -27,7 +27,7 @@ from functools import partial
 from typing import Protocol
 
 from kvstore.base import faults
-from kvstore.base.tasks import cancel_and_wait
+from kvstore.base.supervisor import Supervisor
 from kvstore.store.member.data.disk_account import Reservation
 from kvstore.store.member.data.disk_space import DiskSpace
 from kvstore.store.member.data.member_files import SnapshotFile
@@ -62,8 +62,9 @@ class _Runtime(StorageContext, Protocol):
 class Snapshots:
     """Creates and retains the snapshot files of one member."""
 
-    def __init__(self, runtime: _Runtime) -> None:
+    def __init__(self, runtime: _Runtime, supervisor: Supervisor) -> None:
         self._runtime = runtime
+        self._supervisor = supervisor
         self._files = runtime.opened.files
         self._create_lock = asyncio.Lock()
         self._replacing_log_to: int | None = None
@@ -71,7 +72,6 @@ class Snapshots:
         self._copies_held = False
         self.is_writing = False
         """Whether a snapshot is being copied from the store, or verified."""
-        self._periodic: asyncio.Task[None] | None = None
         self._periodic_index = 0
         """The applied index when the last periodic snapshot began, or 0 if it was canceled."""
         self._due_since: float | None = None
@@ -88,12 +88,12 @@ class Snapshots:
 
     def start(self) -> None:
         """Starts taking periodic snapshots."""
-        self._periodic = asyncio.get_running_loop().create_task(self._make_periodically())
+        self._supervisor.start("periodic", self._make_periodically)
 
     async def stop(self) -> None:
         """Cancels snapshot creation in progress."""
         self._copies_held = True
-        await cancel_and_wait(self._periodic)
+        await self._supervisor.stop()
 
     def hold_copies(self) -> None:
         """Aborts and blocks snapshot creation, because the store is about to be closed."""
@@ -132,9 +132,6 @@ class Snapshots:
                 # The WAL keeps growing; a later attempt may find enough space.
                 _LOG.error("cannot create a snapshot: %s", error)
                 await asyncio.sleep(SNAPSHOT_RETRY_S)
-            except Exception:
-                # Keep trying, or the WAL would fill the disk.
-                _LOG.exception("cannot create a snapshot; retrying")
 
     async def _make_if_due(self) -> None:
         core = self._runtime.core

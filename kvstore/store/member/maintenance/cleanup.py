@@ -6,18 +6,14 @@ A cleanup writes only if there is something to delete, and several members may r
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from statistics import median_high, median_low
 from typing import Final
 
-from kvstore.base.tasks import in_background
 from kvstore.errors import EtcdError
 from kvstore.store.member.member import Member
 from kvstore.store.member.peer_rpc import integer_of
-
-_LOG = logging.getLogger(__name__)
 
 _FIRST_DELAY_S: Final = 60.0
 _INTERVAL_S: Final = 3600.0
@@ -26,22 +22,17 @@ _CLOCK_TIMEOUT_S: Final = 1.0
 
 
 def cleaning_up(
-    member: Member, cleanup: Callable[[], Awaitable[None]]
+    member: Member, name: str, cleanup: Callable[[], Awaitable[None]]
 ) -> AbstractAsyncContextManager[None]:
-    """Runs `cleanup` soon after the start, and then periodically."""
+    """Runs `cleanup` soon after the start or a failure, and then periodically."""
 
     async def run() -> None:
         await asyncio.sleep(_FIRST_DELAY_S)
         while True:
-            try:
-                await cleanup()
-            except EtcdError as error:
-                _LOG.debug("cannot delete expired records: %s", error)
-            except Exception:
-                _LOG.exception("cannot delete expired records")
+            await cleanup()
             await asyncio.sleep(_INTERVAL_S)
 
-    return in_background(run, "cleanup")
+    return member.supervisor.running(name, run)
 
 
 def serve_clock(member: Member) -> None:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Final
+from typing import Any
 
-from kvstore.errors import Code, EtcdError, detach
+from kvstore.errors import Code, EtcdError
 from kvstore.store.member.limits import PEER_CALL_TIMEOUT_S
 from kvstore.store.member.peer_rpc import FEATURES
 from kvstore.store.member.roles import WritingMember
@@ -25,7 +25,6 @@ from kvstore.store.statemachine.features import (
 )
 
 _LOG = logging.getLogger(__name__)
-_RETRY_S: Final = 1.0
 
 
 class FeatureNegotiator:
@@ -63,12 +62,7 @@ class FeatureNegotiator:
         while LEASE_CHECKPOINTS not in self._member.machine.features:
             await self.needs_checkpoints.wait()
             self.needs_checkpoints.clear()
-            try:
-                await self.demand(LEASE_CHECKPOINTS)
-            except EtcdError as error:
-                detach(error)
-                _LOG.info("cannot enable lease checkpoints: %s; retrying", error)
-                await asyncio.sleep(_RETRY_S)
+            await self.demand(LEASE_CHECKPOINTS)
 
     async def demand(self, name: str) -> None:
         """Enables an on-demand feature. Any member may call this.

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import deque
-from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 
-from kvstore.base.tasks import cancel_and_wait
+from kvstore.base.backoff import Backoff
+from kvstore.base.supervisor import Supervisor
 from kvstore.errors import COMPACTED, DISK_SPACE_LOW, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.pb.kv_pb2 import KeyValue
@@ -106,12 +108,14 @@ class Maintenance:
         self,
         member: WritingMember,
         runtime: MemberRuntime,
+        supervisor: Supervisor,
         propagation: MembershipPropagation,
         restored: RestoredStart,
         protection: PortProtection,
     ) -> None:
         self._member = member
         self._runtime = runtime
+        self._supervisor = supervisor
         self._propagation = propagation
         self._restored = restored
         self.protection = protection
@@ -128,37 +132,36 @@ class Maintenance:
         self._defrag = AutoDefrag(runtime)
         runtime.join_status = self.join_checker.join_status
         runtime.on_tick = self.check_quota
-        self._tasks: list[asyncio.Task[None]] = []
         self._alarm_task: asyncio.Task[None] | None = None
-        """The task that is raising an alarm, if any."""
+        """The latest task of `alarm_soon`."""
         self._quota_checked_at = 0
         """The revision at the last quota check."""
 
     def start(self) -> None:
         """Starts all tasks that the configuration enables."""
-        config = self._member.config
+        config, supervisor = self._member.config, self._supervisor
         self._quota_checked_at = self._member.revision
-        self._spawn(self.join_checker.warn_about_unstarted, "unstarted members")
-        self._spawn(self._restored.run, "restore")
-        self._spawn(self.protection.run, "port protection")
-        self._spawn(self._publish, "publish")
-        self._spawn(self._decide_version, "version")
-        self._spawn(self.disk.watch, "disk")
-        self._spawn(self._runtime.scrubber.run, "scrubber")
-        self._spawn(self._report_repair, "repair")
-        self._spawn(self.relay.run, "learner relay")
-        self._spawn(self._decide_features, "features")
+        supervisor.start("unstarted members", self.join_checker.warn_about_unstarted)
+        supervisor.start("restore", self._restored.run)
+        supervisor.start("port protection", self.protection.run)
+        supervisor.start("publish", self._publish)
+        supervisor.start("version", self._decide_version)
+        supervisor.start("disk", self.disk.watch)
+        supervisor.start("scrubber", self._runtime.scrubber.run)
+        supervisor.start("repair", self._report_repair)
+        supervisor.start("learner relay", self.relay.run)
+        supervisor.start("features", self._decide_features)
         if config.lease_checkpoints:
-            self._spawn(self.features.enable_checkpoints, "lease checkpoints")
+            supervisor.start("lease checkpoints", self.features.enable_checkpoints)
         if config.learner_max_staleness_s:
-            self._spawn(self.staleness.run, "staleness limit")
-        self._spawn(self._propagation.leave_when_removed, "removal")
-        self._spawn(self._propagation.resolve_without_leader, "membership propagation")
+            supervisor.start("staleness limit", self.staleness.run)
+        supervisor.start("removal", self._propagation.leave_when_removed)
+        supervisor.start("membership propagation", self._propagation.resolve_without_leader)
         if config.auto_compaction_retention > 0:
             if config.auto_compaction_mode == "revision":
-                self._spawn(self._compact_by_revision, "compaction")
+                supervisor.start("compaction", self._compact_by_revision)
             else:
-                self._spawn(self._compact_by_time, "compaction")
+                supervisor.start("compaction", self._compact_by_time)
         space = SpaceManager(
             self._member,
             self.quota,
@@ -169,37 +172,22 @@ class Maintenance:
             self._is_down,
             partial(measure_sparse_bytes, self._runtime.core),
         )
-        self._spawn(space.run, "space")
-        self._spawn(space.watch_sparse_pages, "sparse pages")
-        self._spawn(space.trim_journal, "service history")
-        self._spawn(self._index_deleted_keys, "index of deleted keys")
-        self._spawn(self._defrag.hand_over_while_waiting, "leadership transfer")
+        supervisor.start("space", space.run)
+        supervisor.start("sparse pages", space.watch_sparse_pages)
+        supervisor.start("service history", space.trim_journal)
+        supervisor.start("index of deleted keys", self._index_deleted_keys)
+        supervisor.start("leadership transfer", self._defrag.hand_over_while_waiting)
         if config.auto_defrag:
-            self._spawn(self._defrag.run, "defragmentation")
+            supervisor.start("defragmentation", self._defrag.run)
         if self._hash_check_s > 0:
-            self._spawn(self._compare, "hash check")
-            self._spawn(self._resolve_corrupt_alarm, "CORRUPT alarm")
+            supervisor.start("hash check", self._compare)
+            supervisor.start("CORRUPT alarm", self._resolve_corrupt_alarm)
         if config.watch_progress_interval_s > 0:
-            self._spawn(self._progress, "watch progress")
-
-    def _spawn(self, task_function: Callable[[], Awaitable[None]], name: str) -> None:
-        async def run() -> None:
-            while True:
-                try:
-                    await task_function()
-                    return
-                except EtcdError as error:
-                    detach(error)
-                    _LOG.info("%s: %s; retrying", name, error)
-                except Exception:
-                    _LOG.exception("%s failed; retrying", name)
-                await asyncio.sleep(1.0)
-
-        self._tasks.append(asyncio.get_running_loop().create_task(run(), name=name))
+            supervisor.start("watch progress", self._progress)
 
     async def stop(self) -> None:
         """Cancels all tasks."""
-        await cancel_and_wait(*self._tasks, self._alarm_task)
+        await self._supervisor.stop()
 
     async def _report_repair(self) -> None:
         """Logs what a repair from peers is waiting for, and its end."""
@@ -251,7 +239,7 @@ class Maintenance:
         """
         member = self._member
         payload = member_attributes_payload(member.member_id, *self._attributes)
-        timeout_s = PUBLISH_RETRY_S
+        timeouts = Backoff(PUBLISH_RETRY_S, math.inf)
         retrying = False
         while not self.published:
             if (
@@ -264,15 +252,9 @@ class Maintenance:
                 await asyncio.sleep(0.05)
                 continue
             retrying = True
-            try:
-                async with asyncio.timeout(timeout_s):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeouts.next_s()):
                     await member.write_async(CommandKind.MEMBER_ATTRIBUTES, payload)
-            except TimeoutError:
-                timeout_s *= 2
-            except EtcdError as error:
-                detach(error)
-                _LOG.info("could not publish this member's attributes yet: %s", error)
-                await asyncio.sleep(PUBLISH_RETRY_S)
         name, client_urls = self._attributes
         _LOG.info("published name %r and client URLs %s", name, ", ".join(client_urls))
 
@@ -383,23 +365,19 @@ class Maintenance:
 
     def alarm_soon(self, alarm: rpc_pb2.AlarmType) -> None:
         """Raises an alarm for this member in the background, one at a time."""
-        if self._alarm_task is not None:
-            return
+        if self._alarm_task is None or self._alarm_task.done():
+            self._alarm_task = self._supervisor.start_once("alarm", partial(self._try_alarm, alarm))
 
-        async def run() -> None:
-            try:
-                await self.raise_alarm(alarm, self._member.member_id)
-            except EtcdError as error:
-                detach(error)
-                _LOG.warning("could not raise the alarm: %s", error)
-            finally:
-                self._alarm_task = None
-
-        self._alarm_task = asyncio.get_running_loop().create_task(run())
+    async def _try_alarm(self, alarm: rpc_pb2.AlarmType) -> None:
+        try:
+            await self.raise_alarm(alarm, self._member.member_id)
+        except EtcdError as error:
+            detach(error)
+            _LOG.warning("could not raise the alarm: %s", error)
 
     async def wait_for_alarm(self) -> None:
         """Waits until the pending alarm has been raised or has failed."""
-        if self._alarm_task is not None:
+        if self._alarm_task is not None and not self._alarm_task.done():
             await asyncio.wait((self._alarm_task,))
 
     async def raise_alarm(self, alarm: rpc_pb2.AlarmType, member_id: int) -> None:

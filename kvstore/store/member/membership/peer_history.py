@@ -22,9 +22,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, Protocol
 
 from kvstore.base.bounded_cache import BoundedCache
+from kvstore.base.supervisor import Supervisor
 from kvstore.store.member.data.empty_start import has_run
 from kvstore.store.member.data.first_member import ConflictMarker, fetch_from_peer
 from kvstore.store.member.data.storage_context import RaftMember
@@ -51,17 +53,20 @@ class PeerHistoryCheck:
     """Decides whether a peer that is not in this member's state may connect."""
 
     def __init__(
-        self, runtime: _Runtime, marker: ConflictMarker, fail: Callable[[StopReason], None]
+        self,
+        runtime: _Runtime,
+        supervisor: Supervisor,
+        marker: ConflictMarker,
+        fail: Callable[[StopReason], None],
     ) -> None:
         self._runtime = runtime
+        self._supervisor = supervisor
         self._marker = marker
         self._fail = fail
-        self._loop = asyncio.get_running_loop()
         self._is_first_member = cluster_id_of([runtime.member_id]) == runtime.cluster_id
         self._last_index_at_start = runtime.core.raft.last_index
         self._verified: BoundedCache[int, bool] = BoundedCache(_VERIFIED_MAX)
         self._checks: dict[int, asyncio.Task[None]] = {}
-        self._closed = False
 
     def admits(self, sender_id: int, urls: Sequence[str]) -> bool:
         """Returns whether the peer may connect now. If not, starts a check for its next attempt."""
@@ -71,17 +76,15 @@ class PeerHistoryCheck:
             return True
         if self._runtime.repairing and len(self._runtime.core.raft.conf.voters) <= 1:
             return True  # The repair has taken the state back to a time without witnesses.
-        if not self._closed and sender_id not in self._checks and len(self._checks) < _CHECKS_MAX:
-            task = self._loop.create_task(self._try_check(sender_id, urls))
+        if sender_id not in self._checks and len(self._checks) < _CHECKS_MAX:
+            task = self._supervisor.start_once("check", partial(self._try_check, sender_id, urls))
             self._checks[sender_id] = task
             task.add_done_callback(lambda _task: self._checks.pop(sender_id))
         return False
 
     def close(self) -> None:
         """Cancels the checks in progress."""
-        self._closed = True
-        for task in self._checks.values():
-            task.cancel()
+        self._supervisor.cancel()
 
     def _other_ids(self) -> set[int]:
         """Returns the IDs of all other current and removed members."""

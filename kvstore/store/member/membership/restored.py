@@ -13,10 +13,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from kvstore.base.backoff import Backoff
 from kvstore.base.tasks import poll_until
 from kvstore.store.member.limits import PUBLISH_RETRY_S
 from kvstore.store.member.roles import WritingMember
@@ -111,10 +113,9 @@ class RestoredStart:
     ) -> None:
         """Repeats an idempotent proposal. It is often lost, because members reconnect when the
         incarnation begins, so this does not wait for the request timeout."""
-        timeout_s = PUBLISH_RETRY_S
+        timeouts = Backoff(PUBLISH_RETRY_S, math.inf)
         while not is_applied():
             await poll_until(lambda: self._member.leader_id, _POLL_S)
             with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
+                async with asyncio.timeout(timeouts.next_s()):
                     await propose()
-            timeout_s *= 2

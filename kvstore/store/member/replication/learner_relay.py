@@ -15,7 +15,6 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.errors import EtcdError, detach
 from kvstore.store.member.limits import LEARNER_FAN_OUT, RELAY_POLL_INTERVAL_S
 from kvstore.store.member.peer_rpc import MALFORMED_RESPONSE, integers_of
 from kvstore.store.member.roles import ClusterMember
@@ -75,7 +74,7 @@ class LearnerRelay:
     # ---- fetching --------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Polls the upstream learner for entries whenever this member has one."""
+        """Polls the upstream learner for entries whenever this member has one. Raises EtcdError."""
         runtime = self._runtime
         raft = runtime.core.raft
         while True:
@@ -84,15 +83,11 @@ class LearnerRelay:
                 await asyncio.sleep(runtime.timing.election_s)
                 continue
             request = [self._member.member_id, raft.commit_index, raft.term]
-            try:
-                response = await self._member.peer_rpc.call(
-                    source, _ENTRIES, request, 2 * runtime.timing.election_s
-                )
-                if response is not None and not runtime.disk_monitor.fenced:
-                    self._accept(response)
-            except EtcdError as error:
-                detach(error)
-                await asyncio.sleep(runtime.timing.election_s)
+            response = await self._member.peer_rpc.call(
+                source, _ENTRIES, request, 2 * runtime.timing.election_s
+            )
+            if response is not None and not runtime.disk_monitor.fenced:
+                self._accept(response)
             # Entries committed during this delay are batched into the next response.
             await asyncio.sleep(RELAY_POLL_INTERVAL_S)
 

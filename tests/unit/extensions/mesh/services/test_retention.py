@@ -59,7 +59,7 @@ async def test_records_expire_by_the_earliest_clock(tmp_path):
         await put(node, ISSUED_PREFIX + b"foreign", b"\xff")
         for each in (node, follower):
             work = partial(delete_old_records, each)
-            await stack.enter_async_context(cleanup.cleaning_up(each, work))
+            await stack.enter_async_context(cleanup.cleaning_up(each, "cleanup", work))
         await asyncio.sleep(1.5)
         assert await keys(node, USAGE_PREFIX) == {usage(-1), usage(0), usage(90)}
         names = (b"-1", b"0", b"90", b"foreign")
@@ -115,7 +115,7 @@ async def test_a_record_that_is_renewed_during_the_cleanup_stays(tmp_path):
 async def test_a_failed_cleanup_is_retried(tmp_path, caplog):
     work = AsyncMock(side_effect=[TIMEOUT, KeyError("bug"), None])
     async with registry_cluster(tmp_path, "a") as cluster:
-        async with cleanup.cleaning_up((await cluster.leader()).member, work):
+        async with cleanup.cleaning_up((await cluster.leader()).member, "cleanup", work):
             await asyncio.sleep(3.5)
         await asyncio.sleep(1)
     assert work.await_count == 3
