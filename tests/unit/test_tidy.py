@@ -318,6 +318,82 @@ def test_runtime_is_private_to_the_member_package() -> None:
     assert not used, "\n".join(used)
 
 
+REMAINING_HOOKS = {
+    "kvstore/registry/registry.py: self.member.maintenance.features.has_instances",
+    "kvstore/registry/watch/subscribers.py: watching.on_left",
+    "kvstore/store/member/stages.py: read.done",
+    "kvstore/store/member/stages.py: read.start",
+    "kvstore/store/member/writes/quota_tracker.py: core.proposals.window_bytes",
+    "kvstore/store/member/writes/quota_tracker.py: self._core.proposals.is_overdrawn",
+}
+"""The assignments that are still to be replaced. Add none."""
+
+
+def attribute_assignments(nodes: Iterable[ast.AST]) -> Iterator[tuple[ast.Attribute, ast.expr]]:
+    """Yields the target and the value of each assignment to an attribute of another object."""
+    for node in nodes:
+        for target in node.targets if isinstance(node, ast.Assign) else ():
+            pairs: Iterable[tuple[ast.expr, ast.expr]] = [(target, node.value)]
+            if isinstance(target, ast.Tuple) and isinstance(node.value, ast.Tuple):
+                pairs = zip(target.elts, node.value.elts, strict=False)
+            for each, value in pairs:
+                if isinstance(each, ast.Attribute) and ast.unparse(each.value) != "self":
+                    yield each, value
+
+
+def assigned_hooks(texts: dict[str, str]) -> set[str]:
+    """Returns where these sources assign a callable to an attribute of another object.
+
+    The value is a lambda, a partial, or a function or method of the same file, or else the
+    attribute is declared as a `Callable`, directly or through an alias.
+    """
+    everything = "\n".join(texts.values())
+    aliases = re.findall(r"^(?:type )?(\w+)(?:\[.*\])? = Callable\[", everything, re.M)
+    callable_type = "|".join(["Callable", *aliases])
+    declared = set(re.findall(rf"self\.(\w+): (?:{callable_type})\b", everything))
+    hooks = set()
+    for name, text in texts.items():
+        nodes = list(statements(ast.parse(text).body))
+        functions = {
+            node.name
+            for node in nodes
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and not node.decorator_list
+        }
+        for target, value in attribute_assignments(nodes):
+            source = ast.unparse(value)
+            is_callable = isinstance(value, ast.Lambda) or source.startswith("partial(")
+            if is_callable or source.removeprefix("self.") in functions or target.attr in declared:
+                hooks.add(f"{name}: {ast.unparse(target)}")
+    return hooks
+
+
+def test_no_hook_is_assigned_after_construction() -> None:
+    """Pass a collaborator to the constructor or, if it is created later, let it subscribe."""
+    paths = sources("kvstore/store", "kvstore/registry")
+    texts = {str(path.relative_to(ROOT)): path.read_text() for path in paths}
+    assert assigned_hooks(texts) == REMAINING_HOOKS
+
+
+def test_hook_check_finds_each_kind_of_callable() -> None:
+    text = """
+Lookup = Callable[[int], str]
+class Part:
+    def __init__(self, other):
+        self.find: Lookup = str
+        self.own = lambda: 0
+        other.a = lambda: 0
+        other.b = partial(print, 1)
+        other.c, other.count = self.run, 1
+        other.find = other.index.get
+        other.size = self.size
+        other.result = self.run()
+    def run(self): ...
+    @property
+    def size(self): ...
+"""
+    assert assigned_hooks({"x": text}) == {f"x: other.{name}" for name in ("a", "b", "c", "find")}
+
+
 def test_no_import_cycles_between_packages() -> None:
     def top(name: str) -> str:
         return name if name.startswith("kvstore.extensions.") else ".".join(name.split(".")[:2])

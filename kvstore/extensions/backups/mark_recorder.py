@@ -134,6 +134,6 @@ async def recording_marks(member: Member) -> AsyncIterator[None]:
     """Records time marks and adds them to the member's backups."""
     recorder = MarkRecorder(member)
     member.cluster.register_rpc(_RPC, recorder.serve)
-    member.maintenance.backups.time_marks = recorder
+    member.maintenance.backups.include_time_marks(recorder)
     async with member.supervisor.running("time marks", recorder.run):
         yield

@@ -103,8 +103,7 @@ class MemberLoop:
         self._fsync = fsync
         self._loop = asyncio.get_running_loop()
         self._deferred = DeferredSender(self._loop, delegate.send, core.raft.forwarded_index)
-        self.on_turn: Callable[[], None] = lambda: None
-        """Called in every turn, after Raft has run."""
+        self._turn_subscribers: list[Callable[[], None]] = []
         # Scheduling state.
         self._scheduled = False
         self._running = False
@@ -212,6 +211,10 @@ class MemberLoop:
             if error != LEADER_CHANGED or self._loop.time() >= deadline:
                 raise EtcdError(error.code, error.message, outcome_known=error.outcome_known)
 
+    def subscribe_to_turns(self, callback: Callable[[], None]) -> None:
+        """Calls `callback` in every turn, after Raft has run."""
+        self._turn_subscribers.append(callback)
+
     def is_turning(self) -> bool:
         """Returns whether a turn is in progress."""
         return self._turning
@@ -245,7 +248,8 @@ class MemberLoop:
         work = core.turn(self._send)
         if work.persist is not None or work.snapshot_targets or work.fetches:
             self._perform(work)
-        self.on_turn()
+        for callback in self._turn_subscribers:
+            callback()
         busy = core.applier.busy and core.apply_slice()
         if core.recorder is not None:
             core.recorder.applied(core.applier.applied_index)

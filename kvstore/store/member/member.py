@@ -7,7 +7,6 @@ parts. All methods must be called on the event loop that ran `start`.
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 
 from kvstore.base.metrics import Metrics
 from kvstore.base.supervisor import Supervisor
@@ -23,10 +22,12 @@ from kvstore.store.member.maintenance.maintenance import Maintenance
 from kvstore.store.member.membership.membership import Membership
 from kvstore.store.member.membership.protection import PortProtection
 from kvstore.store.member.membership.restored import RestoredStart
+from kvstore.store.member.observers import Overlay
+from kvstore.store.member.peer_rpc import PeerRpcClient
 from kvstore.store.member.results import encode_header
 from kvstore.store.member.runtime import launch
 from kvstore.store.member.status import StatusReports
-from kvstore.store.member.transport import PeerNetwork
+from kvstore.store.member.transport import JoinStatus, PeerNetwork
 from kvstore.store.member.users import Users
 from kvstore.store.member.writes.admission import WriteAdmission
 from kvstore.store.statemachine import ApplyResult, Principal, StateMachine
@@ -91,7 +92,6 @@ class Member:
         """
         assert not hasattr(self, "_runtime"), "a member can be started only once"
         self._stop_reason = asyncio.get_running_loop().create_future()
-        report_waiting = partial(setattr, self, "waits_for")
         runtime = self._runtime = await launch(
             self.config,
             self._metrics,
@@ -99,11 +99,11 @@ class Member:
             self._host,
             self._network,
             self.supervisor,
+            self._join_status,
             self._fail,
-            report_waiting,
+            self._report_waiting,
         )
-        self.member_id, self.clock = runtime.member_id, runtime.core.clock
-        self.peer_rpc, self.attach_overlay = runtime.peer_rpc, runtime.attach_overlay
+        self.member_id = runtime.member_id
         self.users: Users = Users(
             self,
             runtime.core,
@@ -174,6 +174,19 @@ class Member:
         if not self._stop_reason.done():
             self._stop_reason.set_result(reason)
 
+    def _report_waiting(self, description: str) -> None:
+        self.waits_for = description
+
+    async def _join_status(self, requester_id: int) -> JoinStatus:
+        return await self.maintenance.join_checker.join_status(requester_id)
+
+    def attach_overlay(self, overlay: Overlay) -> None:
+        """Subscribes `overlay`, the registry, to this member's events."""
+        core = self._runtime.core
+        core.observers.attach(overlay)
+        if core.is_leader:
+            overlay.leadership_changed(True)
+
     # ---- state -----------------------------------------------------------------------------
 
     @property
@@ -198,6 +211,15 @@ class Member:
     def is_leader(self) -> bool:
         """Whether this member believes that it is the leader."""
         return self._runtime.core.is_leader
+
+    @property
+    def peer_rpc(self) -> PeerRpcClient:
+        """The client for RPCs to other members."""
+        return self._runtime.peer_rpc
+
+    def clock(self) -> float:
+        """Returns the event loop's monotonic time in seconds."""
+        return self._runtime.core.clock()
 
     def wall_ms(self) -> int:
         """Returns Unix time in milliseconds. For display only, never for deadlines."""

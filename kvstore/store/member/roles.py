@@ -40,7 +40,9 @@ class ClusterMember(Protocol):
 
     config: MemberConfig
     member_id: int
-    peer_rpc: PeerRpcClient
+
+    @property
+    def peer_rpc(self) -> PeerRpcClient: ...
 
     @property
     def cluster(self) -> ClusterView: ...

@@ -15,12 +15,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from kvstore.base import faults
 from kvstore.base.memory import MEMORY
 from kvstore.base.metrics import Metrics
 from kvstore.base.supervisor import Supervisor
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.core import MemberCore
+from kvstore.store.member.core_counters import CoreCounters
 from kvstore.store.member.data.backups import Backups
 from kvstore.store.member.data.bootstrap import OpenedMember, open_member
 from kvstore.store.member.data.disk_monitor import DiskMonitor
@@ -35,26 +35,18 @@ from kvstore.store.member.data.store_streams import StoreStreams
 from kvstore.store.member.data.store_swaps import StoreSwaps
 from kvstore.store.member.errors import StopKind, StopReason
 from kvstore.store.member.host import Host
-from kvstore.store.member.limits import (
-    STOP_TRANSFER_S,
-    SWEEP_IDLE_S,
-    SWEEP_QUOTA_BYTES,
-    SWEEP_SCAN_FACTOR,
-    SWEEP_SLICE_REVISIONS,
-    SWEEP_SLICES,
-)
+from kvstore.store.member.limits import STOP_TRANSFER_S
 from kvstore.store.member.loop import MemberLoop
 from kvstore.store.member.membership.peer_history import PeerHistoryCheck
 from kvstore.store.member.membership.peer_version import version_rejection
-from kvstore.store.member.observers import Overlay
 from kvstore.store.member.peer_rpc import Handler, PeerRpcClient, serve_call
+from kvstore.store.member.sweep_pacer import SweepPacer
 from kvstore.store.member.timing import Timing
 from kvstore.store.member.transport import (
     Cluster,
     JoinStatusLookup,
     LocalMember,
     PeerNetwork,
-    undecided,
 )
 from kvstore.store.member.worker import Report, Worker
 from kvstore.store.member.writes.proposals import RequestIds
@@ -82,12 +74,14 @@ async def launch(
     host: Host,
     network: PeerNetwork,
     supervisor: Supervisor,
+    join_status: JoinStatusLookup,
     fail: Callable[[StopReason], None],
     report_waiting: Callable[[str], None],
 ) -> MemberRuntime:
     """Opens or creates the member's files and builds its components. Raises StartupError.
 
-    `header` encodes the header of a watch response. `fail` is called with the reason when the
+    `header` encodes the header of a watch response. `join_status` responds to members that have no
+    data, and is not called before `MemberRuntime.start`. `fail` is called with the reason when the
     member must stop. `report_waiting` receives a description of what the startup is waiting for.
     """
     copies = host.worker("kvstore-copy")
@@ -95,7 +89,16 @@ async def launch(
         opened = await open_member(config, host, copies, network, report_waiting)
         try:
             return MemberRuntime(
-                config, metrics, header, host, opened, copies, network, supervisor, fail
+                config,
+                metrics,
+                header,
+                host,
+                opened,
+                copies,
+                network,
+                supervisor,
+                join_status,
+                fail,
             )
         except BaseException:
             await copies.run(opened.files.close)
@@ -118,6 +121,7 @@ class MemberRuntime:
         copies: Worker,
         network: PeerNetwork,
         supervisor: Supervisor,
+        join_status: JoinStatusLookup,
         fail: Callable[[StopReason], None],
     ) -> None:
         # Settings, and threads for blocking work.
@@ -136,7 +140,7 @@ class MemberRuntime:
         self._loop = asyncio.get_running_loop()
         self._seeds = opened.seeds
         self._connected: dict[int, MemberRecord] = {}
-        # Membership and compaction sweep state.
+        # The state of the membership and the lifecycle.
         self._leaving: dict[int, MemberRecord] = {}
         self._durable_members: Mapping[int, MemberRecord] = {}
         self._stopped = False
@@ -147,26 +151,15 @@ class MemberRuntime:
         """Whether `stop` is waiting for the last writes and syncs, or was canceled meanwhile."""
         self._counters = CoreCounters(metrics)
         self._campaigns_first = opened.campaigns_first and config.initial_election_tick_advance
-        self._sweep_delayed = False
-        self._sweep_slices = 0
-        """The number of sweep slices since the last delay."""
-        self._activity = (0, 0.0)
-        """The last index and read confirmation time, from which the sweep detects client
-        activity."""
-        self._active_at = 0.0
-        self._sweep_waiters: list[Callable[[], None]] = []
+        self._tick_subscribers: list[Callable[[], None]] = []
         self._rpc_handlers: dict[str, Callable[[bytes], Awaitable[bytes]]] = {}
-        # Components that depend on this object, and callbacks set by higher layers.
+        # What the peer transport reports to.
         self.disk_monitor = DiskMonitor(self)
-        self.on_tick: Callable[[], None] = lambda: None
-        """Called on every tick."""
-        self.join_status: JoinStatusLookup = undecided
-        """Returns the join status of a member that has no data."""
         self.removal_notified = asyncio.Event()
         """Set when this member has applied its own removal, or a peer has rejected it as
         removed."""
         # The core, its loop and the peer transport.
-        own = self._local(opened)
+        own = self._local(opened, join_status)
         self.peers = network.connect(own)
         self.core = self._build_core(header, host, opened)
         self.loop = MemberLoop(
@@ -191,6 +184,7 @@ class MemberRuntime:
         )
         self.installer = SnapshotInstaller(self)
         self.scrubber = Scrubber(self)
+        self.sweep = SweepPacer(config, self.core, self.loop, self.space.growth)
         marker = ConflictMarker(config, host, self.log_reads, self.member_id)
         self._peer_history = PeerHistoryCheck(self, supervisor.scope("peer history"), marker, fail)
 
@@ -249,7 +243,7 @@ class MemberRuntime:
             call_from_thread=lambda call: self.loop.call_from_thread(call),
         )
 
-    def _local(self, opened: OpenedMember) -> LocalMember:
+    def _local(self, opened: OpenedMember, join_status: JoinStatusLookup) -> LocalMember:
         for method, handler in self.disk_monitor.rpc_handlers().items():
             self.register_rpc(method, handler)
 
@@ -269,7 +263,7 @@ class MemberRuntime:
             cluster=self._cluster,
             removed=lambda member_id: member_id in self.core.machine.removed_members,
             on_removed=self.removal_notified.set,
-            join_status=lambda requester_id: self.join_status(requester_id),
+            join_status=join_status,
             admits=lambda member_id, urls: self._peer_history.admits(member_id, urls),
             version_rejection=lambda peer_id: version_rejection(self.peer_rpc, peer_id),
             repairing=lambda: self.repairing,
@@ -285,11 +279,9 @@ class MemberRuntime:
         """Registers the handler of a peer RPC."""
         self._rpc_handlers[method] = lambda payload: serve_call(handler, payload)
 
-    def attach_overlay(self, overlay: Overlay) -> None:
-        """Subscribes `overlay` to this member's events."""
-        self.core.observers.attach(overlay)
-        if self.core.is_leader:
-            overlay.leadership_changed(True)
+    def subscribe_to_ticks(self, callback: Callable[[], None]) -> None:
+        """Calls `callback` after every tick."""
+        self._tick_subscribers.append(callback)
 
     # ---- lifecycle -------------------------------------------------------------------------
 
@@ -495,63 +487,14 @@ class MemberRuntime:
         self.space.reserve_segment(size_bytes, write)
 
     def background(self) -> bool:
-        """Runs one slice of the compaction sweep, followed by the same delay as in etcd.
-
-        While the member is idle, several slices run back to back, because a delay evicts the
-        sweep's data from the CPU caches. There is no delay while the store is nearly full.
-        """
-        core, machine = self.core, self.core.machine
-        if not (machine.swept or self.space.growth.may_sweep):
-            return False
-        revisions = SWEEP_SLICE_REVISIONS
-        if self.config.quota_bytes > 0:
-            revisions = min(revisions, self.config.quota_bytes // SWEEP_QUOTA_BYTES + 1)
-        if machine.is_sweep_behind(2):
-            machine.sweep(revisions)
-            return True
-        if machine.swept or self._sweep_delayed:
-            self._notify_swept()
-            return False
-        now, activity = core.clock(), (core.raft.last_index, core.rounds.confirmed_at)
-        if activity != self._activity:
-            self._activity, self._active_at = activity, now
-        if not self._sweep_slices or self._active_at < now:
-            machine.sweep(1 if faults.maybe("sweep.one_revision") else revisions)
-            self._notify_swept()
-            self._sweep_slices += 1
-            idle = now - self._active_at >= SWEEP_IDLE_S
-            if idle and self._sweep_slices < SWEEP_SLICES and not machine.swept:
-                return True
-        config = self.config
-        scanned = self._sweep_slices * revisions * SWEEP_SCAN_FACTOR
-        delay_s = config.compaction_sleep_ms / 1000 * scanned / config.compaction_batch_limit
-        self._sweep_slices = 0
-        self._sweep_delayed = True
-        self._loop.call_later(delay_s, self._resume_sweep)
-        return False
-
-    def _resume_sweep(self) -> None:
-        self._sweep_delayed = False
-        if not self.core.machine.swept:
-            self.loop.wake()
-
-    def call_after_sweep(self, done: Callable[[], None]) -> None:
-        """Calls `done` once all compacted revisions have been removed from the store."""
-        self._sweep_waiters.append(done)
-        self.loop.background_awaited = True
-        self.loop.wake()
-
-    def _notify_swept(self) -> None:
-        if self._sweep_waiters and self.core.machine.swept:
-            waiters, self._sweep_waiters = self._sweep_waiters, []
-            self.loop.background_awaited = False
-            for done in waiters:
-                done()
+        """Runs one slice of the compaction sweep. Returns whether more is due."""
+        return self.sweep.run_slice()
 
     def after_tick(self) -> None:
         """Updates the metrics and the durable member list, and runs per-tick work."""
         self._counters.export(self.core)
-        self.on_tick()
+        for callback in self._tick_subscribers:
+            callback()
         self.durable_members()
         self.scrubber.tick()
         self.space.growth.tick()
@@ -635,36 +578,3 @@ class _History:
 
     def peek(self) -> StateView:
         return self._machine().peek()
-
-
-# ---- core counters ------------------------------------------------------------------------------
-# Exports the counters of `MemberCore` as metrics, so that the core does not depend on metrics.
-
-
-class CoreCounters:
-    """Tracks the last exported values, because a metric counter can only be incremented."""
-
-    def __init__(self, metrics: Metrics) -> None:
-        self._counters = (
-            metrics.leader_changes,
-            metrics.proposals_failed,
-            metrics.slow_reads,
-            metrics.reads_failed,
-            metrics.slow_apply,
-        )
-        self._exported = (0, 0, 0, 0, 0)
-
-    def export(self, core: MemberCore) -> None:
-        """Adds the core's increments since the last call to the metrics."""
-        current = (
-            core.leader_changes,
-            core.failed_proposals,
-            core.rounds.slow,
-            core.rounds.failed,
-            core.applier.slow,
-        )
-        if current == self._exported:
-            return
-        for counter, now, before in zip(self._counters, current, self._exported, strict=True):
-            counter.inc(now - before)
-        self._exported = current

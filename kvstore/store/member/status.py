@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Any, Final
 
 from kvstore import errors
@@ -41,10 +40,6 @@ class StatusReports:
         self._member, self._runtime = member, runtime
         self.metrics, self.apply_durations = runtime.metrics, runtime.core.applier.durations
         self.repairs = runtime.opened.files.repairs
-        self.endpoint, self.raft = (
-            partial(status_of, member, runtime),
-            partial(raft_status, runtime),
-        )
         self.keys = KeyCount(lambda: member.machine, read_range)
 
     @property
@@ -82,54 +77,53 @@ class StatusReports:
             int(disk.problem is not None),
         )
 
+    def endpoint(self) -> MemberStatus:
+        """Returns the status that `etcdctl endpoint status` shows, including any errors."""
+        member, runtime = self._member, self._runtime
+        core = runtime.core
+        member.machine.settle()  # The sizes omit held writes.
+        sizes = runtime.opened.files.store_sizes()
+        problems = [] if core.leader_id else [errors.NO_LEADER.message]
+        if (disk_error := runtime.disk_monitor.problem) is not None:
+            problems = [disk_error.message]
+        for member_id, alarm in sorted(member.machine.alarms):
+            problems.append(f"memberID:{member_id} alarm:{alarm_name(alarm)} ")
+        return MemberStatus(
+            version=CLUSTER_VERSION,
+            db_size=sizes.total_bytes,
+            db_in_use=sizes.in_use_bytes,
+            leader=core.leader_id,
+            raft_index=core.raft.commit_index,
+            raft_term=core.term,
+            applied_index=core.applier.applied_index,
+            errors=problems,
+            is_learner=member.cluster.is_learner,
+            storage_version=CLUSTER_VERSION,
+            quota=member.config.quota_bytes or DEFAULT_QUOTA_BYTES,
+        )
 
-def status_of(member: ReadingMember, runtime: MemberRuntime) -> MemberStatus:
-    """Returns the status that `etcdctl endpoint status` shows, including any errors."""
-    core = runtime.core
-    member.machine.settle()  # The sizes omit held writes.
-    sizes = runtime.opened.files.store_sizes()
-    problems = [] if core.leader_id else [errors.NO_LEADER.message]
-    if (disk_error := runtime.disk_monitor.problem) is not None:
-        problems = [disk_error.message]
-    for member_id, alarm in sorted(member.machine.alarms):
-        problems.append(f"memberID:{member_id} alarm:{alarm_name(alarm)} ")
-    return MemberStatus(
-        version=CLUSTER_VERSION,
-        db_size=sizes.total_bytes,
-        db_in_use=sizes.in_use_bytes,
-        leader=core.leader_id,
-        raft_index=core.raft.commit_index,
-        raft_term=core.term,
-        applied_index=core.applier.applied_index,
-        errors=problems,
-        is_learner=member.cluster.is_learner,
-        storage_version=CLUSTER_VERSION,
-        quota=member.config.quota_bytes or DEFAULT_QUOTA_BYTES,
-    )
-
-
-def raft_status(runtime: MemberRuntime) -> dict[str, Any]:
-    """Returns the Raft status with etcd's field names."""
-    core = runtime.core
-    raft = core.raft
-    return {
-        "id": f"{runtime.member_id:x}",
-        "term": raft.term,
-        "vote": f"{raft.vote:x}",
-        "commit": raft.commit_index,
-        "lead": f"{raft.leader_id:x}",
-        "raftState": _ROLES[raft.role],
-        "applied": core.applier.applied_index,
-        "progress": {
-            f"{peer:x}": {
-                "match": each.match,
-                "next": each.next,
-                "state": f"State{each.state.capitalize()}",
-            }
-            for peer, each in raft.progress().items()
-        },
-        "leadtransferee": f"{raft.transferee:x}",
-    }
+    def raft(self) -> dict[str, Any]:
+        """Returns the Raft status with etcd's field names."""
+        core = self._runtime.core
+        raft = core.raft
+        return {
+            "id": f"{core.member_id:x}",
+            "term": raft.term,
+            "vote": f"{raft.vote:x}",
+            "commit": raft.commit_index,
+            "lead": f"{raft.leader_id:x}",
+            "raftState": _ROLES[raft.role],
+            "applied": core.applier.applied_index,
+            "progress": {
+                f"{peer:x}": {
+                    "match": each.match,
+                    "next": each.next,
+                    "state": f"State{each.state.capitalize()}",
+                }
+                for peer, each in raft.progress().items()
+            },
+            "leadtransferee": f"{raft.transferee:x}",
+        }
 
 
 class KeyCount:

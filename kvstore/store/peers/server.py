@@ -94,8 +94,10 @@ class PeerServer:
         self._open: dict[FramedConnection, None] = {}
         self._logged: set[tuple[object, ...]] = set()
         self._is_local = False
-        self.on_early_hello: Callable[[Hello], None] = lambda _hello: None
-        """Called when a peer dials a member that has not bootstrapped yet."""
+        self._awaited_ids: tuple[int, int] | None = None
+        """The cluster and member IDs that `wait_for_peer` expects a peer to dial."""
+        self._former_peer: MemberRecord | None = None
+        self._dialed = asyncio.Event()
 
     async def listen_at(self, urls: Sequence[str], tls: ssl.SSLContext | TlsWrapper | None) -> None:
         """Listens on all --listen-peer-urls. Raises OSError if one cannot be bound."""
@@ -157,18 +159,16 @@ class PeerServer:
 
     async def wait_for_peer(self, cluster_id: int, member_id: int) -> MemberRecord | None:
         """Waits for a peer that dials this member of this cluster. See `transport.WaitingPort`."""
-        peers: list[MemberRecord] = []
-        dialed = asyncio.Event()
-
-        def note(hello: Hello) -> None:
-            if (hello.cluster_id, hello.target) == (cluster_id, member_id) and not peers:
-                peers.append(MemberRecord(hello.sender, peer_urls=hello.peer_urls))
-                dialed.set()
-
-        self.on_early_hello = note
+        self._awaited_ids = (cluster_id, member_id)
         wait_s = FORMER_PEERS_LOCAL_WAIT_S if self._is_local else FORMER_PEERS_WAIT_S
-        await wait_event(dialed, wait_s)
-        return peers[0] if peers else None
+        await wait_event(self._dialed, wait_s)
+        return self._former_peer
+
+    def received_early_hello(self, hello: Hello) -> None:
+        """Records a peer that dials this member before it has bootstrapped."""
+        if (hello.cluster_id, hello.target) == self._awaited_ids and self._former_peer is None:
+            self._former_peer = MemberRecord(hello.sender, peer_urls=hello.peer_urls)
+            self._dialed.set()
 
     async def stop(self) -> None:
         """Closes the ports and every connection."""
@@ -425,6 +425,6 @@ class BootstrapConnection(_AcceptedConnection):
             if requester_id not in (MEMBERS_QUERY, LEADER_QUERY):
                 self.write(cluster_frame(self._respond(requester_id)))
         elif kind == FrameKind.HELLO:
-            self._server.on_early_hello(read_hello(fields))
+            self._server.received_early_hello(read_hello(fields))
             self.write(frame(FrameKind.REFUSED, NOT_BOOTSTRAPPED))
         self.close("response sent")

@@ -50,7 +50,7 @@ def test_no_mark_covers_the_time_that_a_clock_jump_skips() -> None:
 
 
 def marked_revisions(node: Member) -> set[int]:
-    recorder = runtime_of(node).backups.time_marks
+    recorder = runtime_of(node).backups._time_marks
     assert recorder is not None
     return {mark.revision for mark in unpack_marks(recorder.packed())}
 

@@ -31,14 +31,14 @@ async def test_startup_watchdog_and_shutdown_are_notified(
                 pass
             assert said == expected
 
-        manager = ServiceManager(environ)
-        manager.starting()
+        service_manager = ServiceManager(environ)
+        service_manager.starting()
         await wait_for_message(b"EXTEND_TIMEOUT_USEC=90000")
-        manager.ready("serving")
+        service_manager.ready("serving")
         await wait_for_message(b"READY=1\nSTATUS=serving", before=b"EXTEND_TIMEOUT_USEC=90000")
         for _ in range(3):
             await wait_for_message(b"WATCHDOG=1")
-        manager.stopping("leaving")
+        service_manager.stopping("leaving")
         await wait_for_message(b"STOPPING=1\nSTATUS=leaving", before=b"WATCHDOG=1")
 
 
@@ -48,10 +48,10 @@ async def test_startup_watchdog_and_shutdown_are_notified(
 )
 @on_loop
 async def test_missing_service_manager_is_harmless(environ: dict[str, str]) -> None:
-    manager = ServiceManager(environ)
-    manager.starting()
-    manager.ready("serving")
-    manager.stopping("leaving")
+    service_manager = ServiceManager(environ)
+    service_manager.starting()
+    service_manager.ready("serving")
+    service_manager.stopping("leaving")
 
 
 def test_watchdog_of_another_process_is_ignored() -> None:

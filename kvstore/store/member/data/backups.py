@@ -174,8 +174,11 @@ class Backups:
     def __init__(self, runtime: _Runtime) -> None:
         self._runtime = runtime
         self._in_progress = 0
-        self.time_marks: _MarkRecorder | None = None
-        """The source of the time marks that backups include, if this member records them."""
+        self._time_marks: _MarkRecorder | None = None
+
+    def include_time_marks(self, recorder: _MarkRecorder) -> None:
+        """Makes all later backups include the time marks of `recorder`."""
+        self._time_marks = recorder
 
     async def messages[T](
         self, chunk: int, pack: Pack[T], warn: Warn | None = None, *, to_data_disk: bool = False
@@ -189,7 +192,7 @@ class Backups:
             raise TOO_MANY_REQUESTS
         self._in_progress += 1
         try:
-            marks = self.time_marks
+            marks = self._time_marks
             requested_ms = marks.now_ms() if marks is not None else 0
             if reason := await catch_up(self._runtime):
                 warning = f"the backup may be stale and lack acknowledged writes: {reason}"

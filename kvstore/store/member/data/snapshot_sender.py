@@ -83,8 +83,11 @@ class SnapshotSender:
         to there, so that it makes progress even if transfers are slow or fail."""
         self._failed_streams: set[int] = set()
         """The followers that are sent a file on the next attempt."""
-        self.on_copied: Callable[[int], None] = lambda _peer_id: None
-        """Called with a follower that may have received this member's state."""
+        self._copy_subscribers: list[Callable[[int], None]] = []
+
+    def subscribe_to_copies(self, callback: Callable[[int], None]) -> None:
+        """Passes each follower that may have received this member's state to `callback`."""
+        self._copy_subscribers.append(callback)
 
     def is_faster_than_log(self, fetch: Fetch) -> bool:
         """Returns whether a follower that needs these entries catches up sooner by a snapshot."""
@@ -180,7 +183,8 @@ class SnapshotSender:
         try:
             is_accepted = await runtime.peers.send_snapshot(peer_id, message, content)
         finally:
-            self.on_copied(peer_id)
+            for callback in self._copy_subscribers:
+                callback(peer_id)
         return meta.index if is_accepted else None
 
     async def _checked(self, file: SnapshotFile, *, just_made: bool) -> SnapshotMeta:

@@ -17,6 +17,7 @@ of leader changes. Later ones only limit the time that a restart adds.
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -63,8 +64,8 @@ class LeaseCheckpointer:
         self._clock = clock
         self._election_s = election_s
         self._writes_checkpoints = writes_checkpoints
-        self.on_needs_feature: Callable[[], None] = lambda: None
-        """Called when a checkpoint is due, but the cluster has not enabled the feature."""
+        self.needs_feature = asyncio.Event()
+        """Set when a checkpoint is due, but the cluster has not enabled the feature."""
         self._in_flight_term = 0
         """The term of the entry in flight, or 0."""
         self._proposed_at = 0.0
@@ -106,7 +107,7 @@ class LeaseCheckpointer:
         due = self._due(machine, now) if self._writes_checkpoints and not self._in_doubt else {}
         if LEASE_CHECKPOINTS not in machine.features:
             if due:
-                self.on_needs_feature()
+                self.needs_feature.set()
             return
         remaining = {each: due[each] for each in due if lessor.begin_checkpoint(each)}
         begun = [each for each in remaining if not machine.leases[each].remaining_s]

@@ -57,7 +57,7 @@ class CorruptionChecker:
         self._resolving = asyncio.Lock()
         self.comparison = HistoryComparison(member)
         member.cluster.register_rpc(OUTVOTED, self._on_outvoted)
-        runtime.sender.on_copied = self._name_copy
+        runtime.sender.subscribe_to_copies(self._name_copy)
 
     async def run(self) -> None:
         """Runs the leader's periodic check."""

@@ -34,8 +34,6 @@ class FeatureNegotiator:
         self._member = member
         self.has_instances: Callable[[], bool] = lambda: False
         """Set by the registry, whose catalog is also readable while the store is swapped."""
-        self.needs_checkpoints = asyncio.Event()
-        """Set when this member has a lease checkpoint to write, but the feature is not enabled."""
         member.cluster.register_rpc(FEATURES, self._list_supported)
 
     async def _list_supported(self, _request: Any) -> list[str]:
@@ -57,11 +55,11 @@ class FeatureNegotiator:
             }
         await self._enable(candidates, members)
 
-    async def enable_checkpoints(self) -> None:
+    async def enable_checkpoints(self, needed: asyncio.Event) -> None:
         """Enables lease checkpoints when this member, as the leader, first needs to write one."""
         while LEASE_CHECKPOINTS not in self._member.machine.features:
-            await self.needs_checkpoints.wait()
-            self.needs_checkpoints.clear()
+            await needed.wait()
+            needed.clear()
             await self.demand(LEASE_CHECKPOINTS)
 
     async def demand(self, name: str) -> None:

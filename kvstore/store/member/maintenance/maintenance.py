@@ -10,6 +10,7 @@ import asyncio
 import logging
 import math
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
@@ -120,18 +121,15 @@ class Maintenance:
         self._restored = restored
         self.protection = protection
         self.disk, self.backups = runtime.disk_monitor, runtime.backups
-        self.defragment, self.call_after_sweep = runtime.swaps.defragment, runtime.call_after_sweep
         self.hashes = HistoryHashes(member)
         self.corruption_checker = CorruptionChecker(member, runtime, self.raise_alarm)
         self.features = FeatureNegotiator(member)
-        runtime.core.checkpointer.on_needs_feature = self.features.needs_checkpoints.set
         self.join_checker = JoinChecker(member, runtime)
         self.relay = LearnerRelay(member, runtime)
         self.staleness = StalenessLimit(member)
         self.quota = QuotaTracker(runtime.core, self.alarm_soon)
         self._defrag = AutoDefrag(runtime)
-        runtime.join_status = self.join_checker.join_status
-        runtime.on_tick = self.check_quota
+        runtime.subscribe_to_ticks(self.check_quota)
         self._alarm_task: asyncio.Task[None] | None = None
         """The latest task of `alarm_soon`."""
         self._quota_checked_at = 0
@@ -152,7 +150,8 @@ class Maintenance:
         supervisor.start("learner relay", self.relay.run)
         supervisor.start("features", self._decide_features)
         if config.lease_checkpoints:
-            supervisor.start("lease checkpoints", self.features.enable_checkpoints)
+            needed = self._runtime.core.checkpointer.needs_feature
+            supervisor.start("lease checkpoints", partial(self.features.enable_checkpoints, needed))
         if config.learner_max_staleness_s:
             supervisor.start("staleness limit", self.staleness.run)
         supervisor.start("removal", self._propagation.leave_when_removed)
@@ -188,6 +187,14 @@ class Maintenance:
     async def stop(self) -> None:
         """Cancels all tasks."""
         await self._supervisor.stop()
+
+    async def defragment(self) -> None:
+        """Rewrites the store file compactly. Raises EtcdError on failure or shutdown."""
+        await self._runtime.swaps.defragment()
+
+    def call_after_sweep(self, done: Callable[[], None]) -> None:
+        """Calls `done` once all compacted revisions have been removed from the store."""
+        self._runtime.sweep.call_after_sweep(done)
 
     async def _report_repair(self) -> None:
         """Logs what a repair from peers is waiting for, and its end."""

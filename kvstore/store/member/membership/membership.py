@@ -54,10 +54,16 @@ class Membership:
         self._runtime, self._core = runtime, runtime.core
         self.id, self.timing = runtime.cluster_id, runtime.timing
         self._lease_s = runtime.timing.confirmed_s
-        self.register_rpc: Callable[[str, Handler], None] = runtime.register_rpc
-        self.reject_leaderless_writes = runtime.core.reject_leaderless_writes
         self.propagation = MembershipPropagation(member, runtime)
         self.register_rpc(PROMOTE, lambda request: self.promote_on_leader(integer_of(request)))
+
+    def register_rpc(self, method: str, handler: Handler) -> None:
+        """Registers the handler of a peer RPC."""
+        self._runtime.register_rpc(method, handler)
+
+    def reject_leaderless_writes(self) -> None:
+        """Rejects the writes that are waiting for a leader, so that clients can fail over."""
+        self._core.reject_leaderless_writes()
 
     @property
     def is_learner(self) -> bool:

@@ -45,6 +45,7 @@ class LearnerRelay:
         self._committed = asyncio.Event()
         """Set and replaced whenever the commit index advances."""
         self._notified_index = 0
+        self._is_subscribed = False
         member.cluster.register_rpc(_ENTRIES, self._serve_entries)
 
     # ---- serving ---------------------------------------------------------------------------
@@ -53,7 +54,9 @@ class LearnerRelay:
         learner, index, term = integers_of(request, count=3)
         runtime = self._runtime
         raft = runtime.core.raft
-        runtime.loop.on_turn = self._wake_waiters
+        if not self._is_subscribed:  # Most members never relay, and so pay nothing in each turn.
+            self._is_subscribed = True
+            runtime.loop.subscribe_to_turns(self._wake_waiters)
         try:
             async with asyncio.timeout(runtime.timing.election_s):
                 while raft.commit_index <= index:
