@@ -354,15 +354,16 @@ def assigned_hooks(texts: dict[str, str]) -> set[str]:
     hooks = set()
     for name, text in texts.items():
         nodes = list(statements(ast.parse(text).body))
+        in_classes = {each for it in nodes if isinstance(it, ast.ClassDef) for each in it.body}
         functions = {
-            node.name
+            f"self.{node.name}" if node in in_classes else node.name
             for node in nodes
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and not node.decorator_list
         }
         for target, value in attribute_assignments(nodes):
             source = ast.unparse(value)
             is_callable = isinstance(value, ast.Lambda) or source.startswith("partial(")
-            if is_callable or source.removeprefix("self.") in functions or target.attr in declared:
+            if is_callable or source in functions or target.attr in declared:
                 hooks.add(f"{name}: {ast.unparse(target)}")
     return hooks
 
@@ -386,6 +387,7 @@ class Part:
         other.c, other.count = self.run, 1
         other.find = other.index.get
         other.size = self.size
+        other.length = run
         other.result = self.run()
     def run(self): ...
     @property

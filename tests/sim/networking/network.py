@@ -388,7 +388,13 @@ class SimTransport:
             return True
         if self.reach(sender_id) is not None:
             return False
-        return not self.local.admits(sender_id, sender.local.config.advertise_peer_urls)
+        # This may start a task, so it must run on the member's loop, as in the real transport.
+        senders_loop = asyncio._get_running_loop()
+        asyncio._set_running_loop(self.process.loop)
+        try:
+            return not self.local.admits(sender_id, sender.local.config.advertise_peer_urls)
+        finally:
+            asyncio._set_running_loop(senders_loop)
 
     def connected_by(self, sender: SimTransport) -> None:
         """Dials back to a peer that has completed its handshake."""
