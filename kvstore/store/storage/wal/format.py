@@ -47,7 +47,6 @@ HEAD: Final = struct.Struct(">4sIIQQII")
 RECORD: Final = struct.Struct(">IBQQ")
 RECORD_OVERHEAD_BYTES: Final = RECORD.size + 4
 ZERO_SECTOR: Final = bytes(SECTOR_BYTES)
-_ZERO_RUN: Final = bytes(64)
 _SEGMENT_BYTES_MAX: Final = RECORD_BYTES_MAX + SEGMENT_BYTES
 """The maximum segment size: the default size plus one batch of maximum length."""
 
@@ -173,12 +172,7 @@ def build_batch(records: bytes, *, crc: int, seed: int, position: int, synced: i
     """Encodes the batch to write at `position`: head, records and padding."""
     length = len(records)
     assert length <= RECORD_BYTES_MAX
-    tail = (HEAD.size + length) % SECTOR_BYTES
-    zero_sectors = 0
-    # Preparing the search for a whole sector takes longer than finding that there is no short run.
-    has_zeros = _ZERO_RUN in records and ZERO_SECTOR in records
-    if has_zeros or (tail and not records[-tail:].strip(b"\0")):
-        zero_sectors = count_zero_sectors(records, HEAD.size)
+    zero_sectors = count_zero_sectors(records, HEAD.size)
     head = HEAD.pack(BATCH_MAGIC, length, zero_sectors, position, synced, crc, 0)[:-4]
     head += _extend(seed, head).to_bytes(4, "big")
     return b"".join((head, records, bytes(padded(HEAD.size + length) - HEAD.size - length)))
@@ -190,10 +184,16 @@ def count_zero_sectors(data: bytes, offset: int = 0) -> int:
     A leading partial sector is skipped, and a trailing one is treated as zero-padded.
     """
     start = -offset % SECTOR_BYTES
-    return sum(
-        not data[at : at + SECTOR_BYTES].strip(b"\0")
-        for at in range(start, len(data), SECTOR_BYTES)
-    )
+    # Only the sectors that begin with a zero need a closer look.
+    first_bytes = data[start::SECTOR_BYTES]
+    count = 0
+    sector = first_bytes.find(0)
+    while sector >= 0:
+        at = start + sector * SECTOR_BYTES
+        if ZERO_SECTOR.startswith(data[at : at + SECTOR_BYTES]):
+            count += 1
+        sector = first_bytes.find(0, sector + 1)
+    return count
 
 
 def read_head(data: bytes, position: int, seed: int, at: int = -1) -> BatchHead | None:
