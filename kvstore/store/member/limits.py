@@ -21,7 +21,7 @@ FOLLOWER_ACTIVE_S = 0.05
 short, so that occasional reads, such as logins and health probes, do not slow down all writes."""
 
 DEFERRED_SEND_DELAY_S = 0.005
-DEFERRED_SEND_BYTES = 64 * 1024
+DEFERRED_SEND_BYTES = 128 * 1024
 """Under load, messages to followers outside the fastest quorum are batched for this long, or up to
 this size."""
 

@@ -12,9 +12,6 @@ Rules:
    them stalls, a client waits for one delay, and another follower takes its position.
 2. Followers that forward reads, or wait for a forwarded write, receive everything immediately too.
 3. Appends to a follower are sent in the order in which Raft produced them.
-
-On a two-core host, one client's puts are 1.1 to 1.2 times as fast with deferred appends, and its
-linearizable reads take 1.3 times the CPU time without deferred heartbeats.
 """
 
 from __future__ import annotations
@@ -40,7 +37,7 @@ from raft.types import Entry
 
 
 class _AppendBatch:
-    """Consecutive single-entry appends that have not been sent yet."""
+    """Consecutive appends that have not been sent yet."""
 
     def __init__(self, first: Append) -> None:
         self._first = first
@@ -48,15 +45,16 @@ class _AppendBatch:
         self._commit = first.commit
         self._size_bytes = 0
 
-    def accepts(self, append: Append) -> bool:
+    def accepts(self, append: Append, size_bytes: int) -> bool:
         first = self._first
         contiguous = append.prev_index == first.prev_index + len(self._entries)
-        return contiguous and append.term == first.term and self._size_bytes < DEFERRED_SEND_BYTES
+        has_room = self._size_bytes + size_bytes <= DEFERRED_SEND_BYTES
+        return contiguous and has_room and append.term == first.term
 
-    def add(self, append: Append) -> None:
+    def add(self, append: Append, size_bytes: int) -> None:
         self._entries += append.entries
         self._commit = append.commit
-        self._size_bytes += len(append.entries[0].data)
+        self._size_bytes += size_bytes
 
     def merged(self) -> Append:
         return self._first._replace(commit=self._commit, entries=self._entries)
@@ -161,7 +159,7 @@ class DeferredSender:
         peer_id = message.to
         if message.term != self._ranking.term or self._has_clients(peer_id):
             return False
-        if type(message) is Append and len(message.entries) == 1:
+        if type(message) is Append and message.entries:
             return is_in_burst and self._gather(message)
         if (
             type(message) is Heartbeat
@@ -187,12 +185,12 @@ class DeferredSender:
         return self._forwarded_index(peer_id) > self._sent_commit.get(peer_id, 0)
 
     def _gather(self, append: Append) -> bool:
-        batch = self._appends.get(append.to)
-        if batch is None:
-            batch = self._appends[append.to] = _AppendBatch(append)
-        elif not batch.accepts(append):
+        size_bytes = sum([len(entry.data) for entry in append.entries])
+        batch = self._appends.get(append.to) or _AppendBatch(append)
+        if not batch.accepts(append, size_bytes):
             return False
-        batch.add(append)
+        batch.add(append, size_bytes)
+        self._appends[append.to] = batch
         return True
 
     def _take(self, peer_id: int) -> list[Message]:

@@ -183,7 +183,7 @@ def test_append_never_overtakes_deferred_appends() -> None:
     leader.write()
     leader.last = 1  # The leader rewinds, as it does after a rejection.
     leader.write()
-    assert leader.appends(SLOW) == [[2], [3, 4], [5], [2]]
+    assert leader.appends(SLOW) == [[2, 3, 4, 5], [2]]
 
 
 def test_deferred_appends_are_limited_by_size() -> None:
@@ -191,6 +191,15 @@ def test_deferred_appends_are_limited_by_size() -> None:
     for _ in range(3):
         leader.write(data=bytes(DEFERRED_SEND_BYTES // 2))
     assert leader.appends(SLOW) == [[2, 3], [4]]
+
+
+def test_batches_are_merged_too_but_a_large_one_is_not_deferred() -> None:
+    leader = Leader()
+    leader.write(2)
+    leader.write(2)
+    assert not leader.sent[SLOW]
+    leader.write(2, data=bytes(DEFERRED_SEND_BYTES))
+    assert leader.appends(SLOW) == [[2, 3, 4, 5], [6, 7]]
 
 
 def test_new_term_or_voter_set_resets_the_preferred_followers() -> None:
