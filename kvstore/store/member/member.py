@@ -30,11 +30,11 @@ from kvstore.store.member.users import Users
 from kvstore.store.member.writes.admission import WriteAdmission
 from kvstore.store.statemachine import ApplyResult, Principal, StateMachine
 from kvstore.store.statemachine.command import CommandKind
-from kvstore.store.statemachine.estimates import DIRECT_VALUES, Estimate
+from kvstore.store.statemachine.estimates import DIRECT_VALUES, Estimate, estimate_put
 from kvstore.store.statemachine.leases import with_final_ttl
 from kvstore.store.statemachine.wire import simple_puts
 
-__all__ = ("DIRECT_VALUES", "CommandKind", "Estimate", "Member", "simple_puts")
+__all__ = ("DIRECT_VALUES", "CommandKind", "Estimate", "Member", "estimate_put", "simple_puts")
 
 
 class Member:

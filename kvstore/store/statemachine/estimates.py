@@ -8,7 +8,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, RangeRequest, TxnRequest
+from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvstore.store.statemachine.cost import overlapping_deletes
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import SLICE_RECORDS
@@ -36,6 +36,18 @@ class Estimate(NamedTuple):
     """The number of stored values of unknown size that it reads, at most DIRECT_VALUES."""
     work_bytes: int = 0
     """The size of any other stored values that it reads."""
+
+
+OWN_SIZE: Final = Estimate(0)
+_ONE_VALUE: Final = Estimate(0, 1)
+"""The estimates of commands that add about their own size, which a member charges anyway."""
+
+
+def estimate_put(request: PutRequest) -> Estimate | None:
+    """Returns the estimate of a put, or None if it must be measured."""
+    if request.ignore_value:
+        return None
+    return _ONE_VALUE if request.prev_kv else OWN_SIZE
 
 
 class CostClass(Enum):

@@ -41,6 +41,7 @@ from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS, REVISION_GAPS
 from kvstore.store.statemachine.meta import Compaction, put_member, save_compaction, save_correction
 from kvstore.store.statemachine.quota import txn_cost
 from kvstore.store.statemachine.results import ApplyResult
+from kvstore.store.statemachine.wire import simple_put
 from kvstore.store.statemachine.write_txn import PendingState
 from raft.types import ConfChange
 
@@ -48,6 +49,17 @@ type Handler = Callable[[PendingState, bytes], "bytes | Job[bytes]"]
 
 
 def _put(pending: PendingState, payload: bytes) -> bytes:
+    put = simple_put(payload) if pending.permissions is None else None
+    if put is None:
+        return _general_put(pending, payload)
+    key, value, lease = put
+    if lease and not pending.accepts_keys(lease):
+        raise errors.LEASE_NOT_FOUND
+    pending.put(key, value, lease, pending.newest(key))
+    return b""
+
+
+def _general_put(pending: PendingState, payload: bytes) -> bytes:
     request = PutRequest.FromString(payload)
     if pending.permissions is not None:
         checks.check_put(pending.permissions, pending.txn, request)

@@ -95,14 +95,30 @@ def simple_puts(txn: bytes, success: bool) -> list[tuple[bytes, bytes, int]] | N
             break
         if tag == (0x12 if success else 0x1A):
             at, put_end = _field_span(txn, at, end, 0x12)
-            key_at, key_end = _field_span(txn, at, end, 0x0A)
-            value_at, value_end = _field_span(txn, key_end, end, 0x12)
-            has_lease = value_end < end and txn[value_end] == 0x18
-            lease, at = read_varint(txn, value_end + 1, end) if has_lease else (0, value_end)
-            if at != end or put_end != end or key_at == key_end or lease >> 63:
+            put = _simple_put_at(txn, at, end) if put_end == end else None
+            if put is None:
                 break
-            puts.append((txn[key_at:key_end], txn[value_at:value_end], lease))
+            puts.append(put)
     return None
+
+
+def simple_put(request: bytes) -> tuple[bytes, bytes, int] | None:
+    """Like `simple_puts`, for one PutRequest. Also returns None if it is truncated."""
+    try:
+        return _simple_put_at(request, 0, len(request))
+    except IndexError, ValueError:
+        return None
+
+
+def _simple_put_at(data: bytes, start: int, end: int) -> tuple[bytes, bytes, int] | None:
+    key_at, key_end = _field_span(data, start, end, 0x0A)
+    value_at, value_end = _field_span(data, key_end, end, 0x12)
+    lease, at = 0, value_end
+    if value_end < end and data[value_end] == 0x18:
+        lease, at = read_varint(data, value_end + 1, end)
+    if at != end or key_at == key_end or lease >> 63:
+        return None
+    return data[key_at:key_end], data[value_at:value_end], lease
 
 
 def _field_span(data: bytes, at: int, end: int, tag: int) -> tuple[int, int]:

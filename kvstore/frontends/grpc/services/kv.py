@@ -17,7 +17,7 @@ from kvstore.frontends.grpc.services.range_stream import range_stream
 from kvstore.pb import rpc_pb2
 from kvstore.store.member.callbacks import Done, awaited
 from kvstore.store.member.limits import LARGE_RESPONSE_BYTES
-from kvstore.store.member.member import CommandKind, Estimate, Member
+from kvstore.store.member.member import CommandKind, Estimate, Member, estimate_put
 from kvstore.store.member.results import Response
 
 _SERVICE = "/etcdserverpb.KV/"
@@ -63,7 +63,7 @@ class KVService:
         request = validation.parse(rpc_pb2.PutRequest, payload)
         validation.check_quota(self._member, validation.put_cost(request))
         validation.check_put(request)
-        self._write(CommandKind.PUT, call)
+        self._write(CommandKind.PUT, call, estimate_put(request))
 
     def delete_range(self, call: Call) -> None:
         """Deletes keys. Allowed even when the quota is exceeded, because it frees space."""
@@ -144,11 +144,10 @@ class KVService:
 
         self._member.write(CommandKind.COMPACT, call.payload, done, call.principal)
 
-    def _write(self, kind: CommandKind, call: Call) -> None:
+    def _write(self, kind: CommandKind, call: Call, estimate: Estimate | None = None) -> None:
         validation.check_size(call.payload, self._max_request_bytes)
-        self._member.write(
-            kind, call.payload, reply_callback(call, self._member.header), call.principal
-        )
+        done = reply_callback(call, self._member.header)
+        self._member.write(kind, call.payload, done, call.principal, 0, estimate)
         call.payload = b""  # the log entry now owns the bytes
 
     def range_stream(self, call: Call) -> AsyncIterator[bytes]:

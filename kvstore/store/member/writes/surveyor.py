@@ -32,7 +32,13 @@ from kvstore.store.statemachine.cost import (
     KnownExtents,
     as_txn,
 )
-from kvstore.store.statemachine.estimates import CostClass, Estimate, classify
+from kvstore.store.statemachine.estimates import (
+    OWN_SIZE,
+    CostClass,
+    Estimate,
+    classify,
+    estimate_put,
+)
 from kvstore.store.statemachine.limits import SLICE_RECORDS, SMALL_RANGE_KEYS
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
 
@@ -47,9 +53,6 @@ _DELETION_FACTOR: Final = 4
 """Deleting a key takes this many times as long as finding it."""
 _MARGIN: Final = Cost(256 * KEY_WORK_BYTES, 32 * 1024, 4 * 1024)
 """An allowance exceeds the measured cost by an eighth and this."""
-_OWN_SIZE: Final = Estimate(0)
-_ONE_VALUE: Final = Estimate(0, 1)
-"""The estimates of commands that add about their own size, which `Proposals` charges anyway."""
 
 
 class Measurement(NamedTuple):
@@ -87,14 +90,11 @@ class WriteSurveyor:
     def estimate(self, kind: int, payload: bytes) -> Estimate | None:
         """Returns a bound on the cost of a command at once, or None if it must be measured."""
         if kind == CommandKind.PUT:
-            put = PutRequest.FromString(payload)
-            if put.ignore_value:
-                return None
-            return _ONE_VALUE if put.prev_kv else _OWN_SIZE
+            return estimate_put(PutRequest.FromString(payload))
         if kind == CommandKind.LEASE_REVOKE:
-            return _OWN_SIZE if self._has_few_keys(payload) else None
+            return OWN_SIZE if self._has_few_keys(payload) else None
         if kind not in MEASURED_KINDS:
-            return _OWN_SIZE
+            return OWN_SIZE
         if len(payload) > _CLASSIFIED_BYTES:
             return None
         _, estimate, ranges = classify(as_txn(kind, payload))

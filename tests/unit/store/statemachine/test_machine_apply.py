@@ -91,7 +91,7 @@ def test_unexpected_exception_rolls_back_batch(bench: Bench) -> None:
     before = bench.hash()
     batch = bench.machine.begin(_puts(bench, b"b", b"c"))
     with (
-        patch("kvstore.store.statemachine.handlers.txn.put", side_effect=RuntimeError("a bug")),
+        patch("kvstore.store.statemachine.write_txn.pair", side_effect=RuntimeError("a bug")),
         pytest.raises(RuntimeError, match="a bug"),
     ):
         batch.step()

@@ -15,6 +15,7 @@ from kvstore.store.statemachine.wire import (
     is_first_version,
     key_span,
     pair,
+    simple_put,
     simple_puts,
     tombstone,
     tombstone_event,
@@ -143,3 +144,20 @@ def test_simple_puts_agrees_with_protobuf_on_overlong_numbers() -> None:
         assert simple_puts(txn, True) in (None, [fields]), txn
         assert simple_puts(txn, False) in (None, []), txn
     assert parsed > 100
+
+
+def test_simple_put_agrees_with_protobuf_and_rejects_a_truncated_key_or_value() -> None:
+    fields = [b"", b"\x0a\x01k", b"\x0a\x81\x00K", b"\x12\x01v", b"\x18\x07", int_field(3, -1)]
+    fields += [int_field(number, 1) for number in (4, 5, 6, 7)]
+    accepted = 0
+    for chosen in product(fields, repeat=3):
+        if (put := simple_put(b"".join(chosen))) is not None:
+            key, value, lease = put
+            expected = PutRequest(key=key, value=value, lease=lease)
+            assert PutRequest.FromString(b"".join(chosen)) == expected
+            accepted += 1
+    assert accepted == 20
+
+    request = PutRequest(key=b"k" * 200, value=b"v" * 200).SerializeToString()
+    prefixes = [simple_put(request[:size]) for size in range(len(request))]
+    assert [put for put in prefixes if put is not None] == [(b"k" * 200, b"", 0)]
