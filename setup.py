@@ -39,12 +39,12 @@ COMPILED = {
     "kvstore/store/statemachine/znodes": "acls commands estimates paths payloads reads records "
     "transaction",
     "kvstore/store/backup": "bbolt_pages buckets",
-    "kvstore/store/watch": "events hub index",
+    "kvstore/store/watch": "encoding events hub index response_encoder stream watcher",
     "kvstore/store/member": "results applier loop core peer_rpc callbacks stages worker "
     "log_memory observers",
     "kvstore/store/member/reads": "read_rounds read_jobs",
     "kvstore/store/member/replication": "deferred_sender",
-    "kvstore/store/member/writes": "proposals",
+    "kvstore/store/member/writes": "proposals quota_tracker",
     "kvstore/store/member/leases": "calls lessor pending_renewals stalls",
     "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",
@@ -52,7 +52,7 @@ COMPILED = {
     "kvstore/frontends/etcd_json": "encoding",
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
     "kvstore/frontends/grpc/http2": "*",
-    "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages",
+    "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages watch",
     "kvstore/extensions/consul": "agent app txn",
     "kvstore/extensions/consul/catalog": "endpoints change_index health lookups nodes rows "
     "service_rows view",

@@ -14,6 +14,8 @@ from kvstore.store.watch import WatchStream, limits
 from tests.props.example_counts import examples
 from tests.props.watch_world import KEYS, RANGES, TINY, World, walk
 
+pytestmark = pytest.mark.patches
+
 STREAMS = 2
 STREAM = st.integers(0, STREAMS - 1)
 OPERATIONS = st.lists(

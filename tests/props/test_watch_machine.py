@@ -64,6 +64,7 @@ class MachineHistory(ModelHistory):
 
 
 @pytest.mark.parametrize(("kind", "seeds"), [("memory", range(6)), ("lmdb", range(6, 8))])
+@pytest.mark.patches
 def test_long_random_walk_on_state_machine_preserves_watch_guarantees(
     kind: str, seeds: range, tmp_path: Path
 ) -> None:

@@ -25,18 +25,19 @@ point, as happens when a snapshot replaces the store, without leaving inconsiste
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable
 from functools import reduce
 from itertools import islice
 from operator import and_
 from typing import NamedTuple
 
 from kvstore.base.memory import MemoryAccount
-from kvstore.store.watch import encoding, limits
+from kvstore.store.watch import limits
 from kvstore.store.watch.encoding import EncodedResponse, LazyMessage
 from kvstore.store.watch.events import PreviousValues, SharedEvent
 from kvstore.store.watch.history import History, HistoryView, KeyChange
 from kvstore.store.watch.index import WatchedRange, WatcherIndex
+from kvstore.store.watch.response_encoder import ResponseEncoder
 from kvstore.store.watch.watcher import Watcher, WatcherState
 
 type _Steps = Generator[None]
@@ -44,23 +45,6 @@ type _Steps = Generator[None]
 
 class _RoundTooLargeError(Exception):
     """The events of a round need too much memory. The argument is the revision that was reached."""
-
-
-class ResponseEncoder:
-    """Builds a watcher's response from shared encoded events."""
-
-    __slots__ = ("_header", "_split_bytes")
-
-    def __init__(self, header: Callable[[int], bytes], max_response_bytes: int) -> None:
-        self._header = header
-        self._split_bytes = max_response_bytes
-
-    def response(self, revision: int, watcher: Watcher, events: Sequence[bytes]) -> EncodedResponse:
-        """Returns the response with these events, fragmented if the watcher allows it."""
-        split_bytes = self._split_bytes if watcher.fragment else None
-        return encoding.event_responses(
-            self._header(revision), watcher.id_field, events, split_bytes
-        )
 
 
 class _EventChunk(NamedTuple):

@@ -9,7 +9,7 @@ identical to that of the generated classes, which a test verifies.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvstore.base.protobuf_wire import varint
 from kvstore.store.statemachine.jobs import Job, joined
@@ -67,11 +67,14 @@ def _message(parts: Sequence[bytes], size_bytes: int) -> bytes | LazyMessage:
     return b"".join(parts) if size_bytes < LAZY_BYTES else LazyMessage(parts, size_bytes)
 
 
-class EncodedResponse(NamedTuple):
+class EncodedResponse:
     """A message or all of its fragments, which are queued on a stream together."""
 
-    messages: list[bytes | LazyMessage]
-    size_bytes: int
+    __slots__ = ("messages", "size_bytes")
+
+    def __init__(self, messages: list[bytes | LazyMessage], size_bytes: int) -> None:
+        self.messages = messages
+        self.size_bytes = size_bytes
 
 
 def watch_id_field(watch_id: int) -> bytes:
@@ -145,6 +148,9 @@ def event_responses(
     `fragment` set. An event that alone exceeds the limit gets its own message.
     """
     assert events, "a response without events would be a progress notification"
+    if len(events) == 1 and len(events[0]) < LAZY_BYTES // 2:
+        message = header + id_field + events[0]
+        return EncodedResponse([message], len(message))
     size = len(header) + len(id_field) + sum(map(len, events))
     if split_bytes is None or size < split_bytes or len(events) < 2:
         return EncodedResponse([_message((header, id_field, *events), size)], size)

@@ -31,11 +31,12 @@ from collections.abc import Callable, Iterable, Sequence
 
 from kvstore.base.memory import MemoryAccount
 from kvstore.store.watch import encoding, limits
-from kvstore.store.watch.catchup import CatchUp, ResponseEncoder
+from kvstore.store.watch.catchup import CatchUp
 from kvstore.store.watch.encoding import EncodedResponse
 from kvstore.store.watch.events import PreviousValues, SharedEvent
 from kvstore.store.watch.history import History, KeyChange
 from kvstore.store.watch.index import WatchedRange, WatcherIndex
+from kvstore.store.watch.response_encoder import ResponseEncoder
 from kvstore.store.watch.stream import WatchStream
 from kvstore.store.watch.watcher import Watcher, WatcherState
 
@@ -86,7 +87,7 @@ class WatchHub:
         self.watchers = 0
         """The number of watchers on all streams."""
 
-    # Called by the node.
+    # Called by the member.
 
     @property
     def current(self) -> int:
@@ -258,7 +259,8 @@ class WatchHub:
         previous: PreviousValues,
     ) -> None:
         """Queues one revision's events for all watchers of a range."""
-        responses: dict[object, EncodedResponse | None] = {}
+        header = self.header(revision)
+        responses: dict[bytes, EncodedResponse | None] = {}
         are_many = len(events) > 3 and (
             len(events) > limits.LIVE_EVENTS_MAX
             or sum([len(event.change.kv) for event in events]) > limits.LIVE_BYTES_MAX
@@ -275,9 +277,10 @@ class WatchHub:
             ):
                 continue
             # Each watcher can have its own variant, so none is built that would not be queued.
-            if variant not in responses and not are_many and not is_full:
-                responses[variant] = self._response(watcher, revision, events, previous)
             response = responses.get(variant)
+            if response is None and variant not in responses and not are_many and not is_full:
+                response = self._response(watcher, header, events, previous)
+                responses[variant] = response
             must_replay = are_many or (
                 watcher.prev_kv and previous.size_bytes > limits.LIVE_BYTES_MAX
             )
@@ -293,7 +296,7 @@ class WatchHub:
                 watcher.idle = False
 
     def _response(
-        self, watcher: Watcher, revision: int, events: list[SharedEvent], previous: PreviousValues
+        self, watcher: Watcher, header: bytes, events: list[SharedEvent], previous: PreviousValues
     ) -> EncodedResponse | None:
         """Builds the response for watchers with these options; None if all events are filtered, or
         if their previous values exceed the limit."""
@@ -307,7 +310,7 @@ class WatchHub:
         else:
             fields = [event.plain() for event in events]
         is_complete = len(fields) == len(events)
-        return self._encoder.response(revision, watcher, fields) if is_complete else None
+        return self._encoder.with_header(header, watcher, fields) if is_complete else None
 
     def _fall_behind(self, revision: int, published: int) -> None:
         """Moves all live watchers to catch-up, to replay `revision` through `published`."""

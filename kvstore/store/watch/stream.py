@@ -8,7 +8,6 @@ fall behind and replay them from history later.
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -87,7 +86,7 @@ class WatchStream:
         self._wake = wake
         self._watchers: dict[int, Watcher] = {}
         self._next_id = 0
-        self._queue: deque[bytes | LazyMessage] = deque()
+        self._queue: list[bytes | LazyMessage] = []
         self._bytes = 0
         self._notified = False
         """Whether `wake` has been called or scheduled for output that is not yet fully taken."""
@@ -141,17 +140,18 @@ class WatchStream:
         queue = self._queue
         before = self._bytes
         if len(queue) <= max_messages and self._bytes <= max_bytes:
-            taken = [message if type(message) is bytes else _assemble(message) for message in queue]
+            taken = [_assemble(message) for message in queue]
             queue.clear()
             self._bytes = 0
         else:
             taken = []
             size = 0
-            while queue and len(taken) < max_messages:
-                size += len(queue[0])
-                if taken and size > max_bytes:
+            for message in queue:
+                size += len(message)
+                if len(taken) == max_messages or (taken and size > max_bytes):
                     break
-                taken.append(_assemble(queue.popleft()))
+                taken.append(_assemble(message))
+            del queue[: len(taken)]
             self._bytes -= sum(map(len, taken))
         self._events.used_bytes += self._bytes - before
         if not queue:

@@ -107,7 +107,7 @@ class Watcher:
         self.idle = True
         """Whether no event was queued since the last progress tick."""
         self.id_field = watch_id_field(watch_id)
-        self.variant = (self.id_field, self.filter_mask, self.prev_kv, self.fragment)
+        self.variant = self.id_field + bytes((self.filter_mask, self.prev_kv, self.fragment))
         """Watchers of the same range with equal variants share encoded responses."""
 
     def settled_at(self, revision: int) -> bool:

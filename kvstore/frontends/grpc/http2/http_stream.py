@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from typing import Any
 
 from kvstore.frontends.grpc.http2 import frames, limits
@@ -21,7 +20,7 @@ class _RawSender(Sender):
 
     __slots__ = ()
 
-    def send(self, messages: Sequence[bytes]) -> int:
+    def send(self, messages: list[bytes]) -> int:
         size = sum(map(len, messages))
         if self.done or not size:
             return size
@@ -189,7 +188,7 @@ class HttpStream(SendingStream):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._closing:
             return
-        self._sender.send((bytes(data),))
+        self._sender.send([bytes(data)])
         if self._sender.queued:
             self._connection.mark_ready(self._stream_id, self)
         if not self._writing_paused and self._sender.queued > self._high_water:

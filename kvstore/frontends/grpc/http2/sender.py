@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 from kvstore.errors import EtcdError
@@ -69,12 +69,15 @@ class Sender:
         if connection.paused:
             return 0
         stream_window = connection.initial_window + self.delta
-        return min(stream_window, connection.send_window, connection.iteration_budget)
+        # The compiled build inlines `min` only for two arguments.
+        return min(stream_window, min(connection.send_window, connection.iteration_budget))
 
-    def send(self, messages: Sequence[bytes]) -> int:
+    def send(self, messages: list[bytes]) -> int:
         """Sends or queues messages, preceded by the response headers if needed. Returns their total
         size."""
-        size = sum(map(len, messages))
+        size = 0
+        for message in messages:
+            size += len(message)
         if self.done or not messages:
             return size
         connection = self._connection
@@ -89,7 +92,8 @@ class Sender:
             out = connection.out
             out.append(data_head(total, self._stream_id))
             for message in messages:
-                out += pack(0, len(message)), message
+                out.append(pack(0, len(message)))
+                out.append(message)
             return size
         for message in messages:
             self._queue.append(pack(0, len(message)))

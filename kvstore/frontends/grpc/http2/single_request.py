@@ -338,7 +338,7 @@ class _LargeResponse(SendingStream):
     ) -> None:
         super().__init__(Sender(connection, stream_id, delta), stream_id, still_open=still_open)
         connection.streams[stream_id] = self
-        self._sender.send((body,))
+        self._sender.send([body])
         self._sender.finish()
         if not self._sender.done:
             connection.mark_ready(stream_id, self)
@@ -425,7 +425,7 @@ class StreamCall(_SingleRequest):
         self.method.sent += 1
         self._context.table.sent_bytes += len(message)
         sender = self._sender
-        sender.send((message,))
+        sender.send([message])
         if sender.queued:
             self._drained = asyncio.get_running_loop().create_future()
             self._connection.mark_ready(self._stream_id, self)

@@ -145,6 +145,7 @@ def test_client_that_sends_without_reading_is_rejected() -> None:
     assert stream.pending == limits.MESSAGES_QUEUED_MAX
 
 
+@pytest.mark.patches
 def test_too_many_watchers_on_one_stream_are_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "WATCHERS_PER_STREAM_MAX", 2)
     stream = hub_on(ModelHistory()).open(lambda: None)
@@ -412,6 +413,7 @@ def test_huge_revision_replay_matches_live_delivery(
 
 
 @pytest.mark.parametrize("cause", ["snapshot", "full stream", "too many rounds"])
+@pytest.mark.patches
 def test_a_deferred_watcher_loses_its_exemption_from_compactions(
     cause: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -441,6 +443,7 @@ def test_a_deferred_watcher_loses_its_exemption_from_compactions(
 
 
 @pytest.mark.parametrize("watchers", [1, 5])
+@pytest.mark.patches
 def test_a_replay_that_fills_the_stream_waits_for_the_transport(
     watchers: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
