@@ -32,11 +32,7 @@ from kvstore.registry.interface import (
 
 
 class ServiceHandlers(HandlerGroup):
-    """Serves the current state of services.
-
-    On a two-core host, a repeated GET /find of ten instances takes 4.4 times the CPU time without
-    the fast path, and another 2.7 times without the cached lookups.
-    """
+    """Serves the current state of services."""
 
     def __init__(self, context: ServerContext, service_list: ServiceList) -> None:
         super().__init__(context)

@@ -15,7 +15,6 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.errors import EtcdError, detach
 from kvstore.store.member.limits import LEARNER_FAN_OUT, RELAY_POLL_INTERVAL_S
 from kvstore.store.member.peer_rpc import MALFORMED_RESPONSE, integers_of
 from kvstore.store.member.roles import ClusterMember
@@ -46,6 +45,7 @@ class LearnerRelay:
         self._committed = asyncio.Event()
         """Set and replaced whenever the commit index advances."""
         self._notified_index = 0
+        self._is_subscribed = False
         member.cluster.register_rpc(_ENTRIES, self._serve_entries)
 
     # ---- serving ---------------------------------------------------------------------------
@@ -54,7 +54,9 @@ class LearnerRelay:
         learner, index, term = integers_of(request, count=3)
         runtime = self._runtime
         raft = runtime.core.raft
-        runtime.loop.on_turn = self._wake_waiters
+        if not self._is_subscribed:  # Most members never relay, and so pay nothing in each turn.
+            self._is_subscribed = True
+            runtime.loop.subscribe_to_turns(self._wake_waiters)
         try:
             async with asyncio.timeout(runtime.timing.election_s):
                 while raft.commit_index <= index:
@@ -75,7 +77,7 @@ class LearnerRelay:
     # ---- fetching --------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Polls the upstream learner for entries whenever this member has one."""
+        """Polls the upstream learner for entries whenever this member has one. Raises EtcdError."""
         runtime = self._runtime
         raft = runtime.core.raft
         while True:
@@ -84,15 +86,11 @@ class LearnerRelay:
                 await asyncio.sleep(runtime.timing.election_s)
                 continue
             request = [self._member.member_id, raft.commit_index, raft.term]
-            try:
-                response = await self._member.peer_rpc.call(
-                    source, _ENTRIES, request, 2 * runtime.timing.election_s
-                )
-                if response is not None and not runtime.disk_monitor.fenced:
-                    self._accept(response)
-            except EtcdError as error:
-                detach(error)
-                await asyncio.sleep(runtime.timing.election_s)
+            response = await self._member.peer_rpc.call(
+                source, _ENTRIES, request, 2 * runtime.timing.election_s
+            )
+            if response is not None and not runtime.disk_monitor.fenced:
+                self._accept(response)
             # Entries committed during this delay are batched into the next response.
             await asyncio.sleep(RELAY_POLL_INTERVAL_S)
 
