@@ -18,7 +18,6 @@ from kvstore.base.network.tls_contexts import member_context, new_context, web_c
 from kvstore.base.tasks import (
     TaskSet,
     cancel_and_wait,
-    in_background,
     poll_until,
     running,
     shielded,
@@ -37,7 +36,6 @@ __all__ = (
     "connect",
     "connect_async",
     "exponential_s",
-    "in_background",
     "load",
     "lock_file",
     "member_context",

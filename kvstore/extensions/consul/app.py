@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 
-from kvstore.base.async_interface import in_background
 from kvstore.extensions.consul.acl.endpoints import AclEndpoints
 from kvstore.extensions.consul.agent import AgentReads, AgentWrites
 from kvstore.extensions.consul.autopilot import AutopilotEndpoints
@@ -61,21 +60,18 @@ def make_app(context: ServerContext) -> Application:
         EventEndpoints(context, watches, leases),
         AclEndpoints(context, view),
     )
-    background_work = {
-        "consul nodes": view.keys.run,
-        "consul checks": CheckReaper(context, view, registrar).run,
-        "consul lock delays": delays.run,
-        "consul sessions": session_checks.run,
-        "consul keys": store.index.run,
-        "consul blocked reads": blocked_reads.run,
-    }
+    reaper = CheckReaper(context, view, registrar)
 
     @asynccontextmanager
     async def lifespan() -> AsyncIterator[None]:
         view.start()
-        async with AsyncExitStack() as tasks:
-            for name, run in background_work.items():
-                await tasks.enter_async_context(in_background(run, name))
+        async with member.supervisor.scope("consul") as supervisor:
+            supervisor.start("nodes", view.keys.run)
+            supervisor.start("checks", reaper.run)
+            supervisor.start("lock delays", delays.run)
+            supervisor.start("sessions", session_checks.run)
+            supervisor.start("keys", store.index.run)
+            supervisor.start("blocked reads", blocked_reads.run)
             try:
                 yield
             finally:

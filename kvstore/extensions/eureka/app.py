@@ -13,7 +13,6 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import unquote
 
-from kvstore.base.async_interface import in_background
 from kvstore.errors import EtcdError
 from kvstore.extensions.eureka.lists import ListCache
 from kvstore.extensions.eureka.reads import ReadEndpoints
@@ -49,7 +48,7 @@ def make_app(context: ServerContext) -> Application:
 
     @asynccontextmanager
     async def lifespan() -> AsyncIterator[None]:
-        async with in_background(lists.begin, "eureka lists"):
+        async with context.member.supervisor.running("eureka lists", lists.begin):
             yield
         tracker.close()
 

@@ -14,7 +14,7 @@ from kvstore.store.member.peer_rpc import BACKUP_STATUS, MALFORMED_REQUEST
 from kvstore.store.member.reads.metered_read import read_metered
 from kvstore.store.member.results import ReadResult
 from kvstore.store.member.stages import Stage, TraceScope
-from kvstore.store.member.users import Users, is_denied
+from kvstore.store.member.users import Users
 from kvstore.store.storage.subprocesses import start_module
 
 __all__ = (
@@ -33,7 +33,6 @@ __all__ = (
     "awaited",
     "cleaning_up",
     "earliest_clock_ms",
-    "is_denied",
     "median_clock_ms",
     "start_module",
     "read_metered",

@@ -347,7 +347,9 @@ async def test_cached_responses_equal_uncached(
                 await change()
                 for target in (*PATHS, *CALLS):
                     await compare(member, target, changes.token)
-        assert all(section.hits for section in member.catalog.responses.sections.values())
+        sections = member.catalog.responses.sections
+        # Only blocking queries on keys use this section.
+        assert [name for name, each in sections.items() if not each.hits] == ["consul_keys"]
         assert all(server.site.served for server in member.servers)
 
 
@@ -362,7 +364,8 @@ async def test_change_rebuilds_only_what_it_affects(tmp_path: Path) -> None:
     async def misses_of_reading_web() -> float:
         def misses() -> float:
             samples = [each for family in collector.collect() for each in family.samples]
-            return sum(each.value for each in samples if each.name.endswith("cache_misses_total"))
+            counts = [each for each in samples if each.name.endswith("cache_misses_total")]
+            return sum(each.value for each in counts if not each.labels["api"].endswith("_port"))
 
         before = misses()
         for target in (PATHS[1], "/eureka/apps/WEB", "/api/v1/find/web", CALLS[0]):
@@ -373,14 +376,13 @@ async def test_change_rebuilds_only_what_it_affects(tmp_path: Path) -> None:
         collector = CatalogCollector(member.catalog)
         for number in range(3):
             await register("web", number, 1)
-        # One per API, Consul's rows, and the three responses with their HTTP headers.
-        assert await misses_of_reading_web() == 8
+        assert await misses_of_reading_web() == 5  # one per API, and Consul's rows
         await register("db", 0, 1)
         await member.put(b"unrelated", b"")
         assert await misses_of_reading_web() == 0
         await register("web", 1, 2)
         with mock.patch.object(service_rows, "json_item", wraps=service_rows.json_item) as render:
-            assert await misses_of_reading_web() == 8
+            assert await misses_of_reading_web() == 5
         assert render.call_count == 1
 
 

@@ -315,7 +315,7 @@ async def test_session_renewals(tmp_path):
 
 
 @on_loop
-async def test_a_renewal_is_repeated_if_the_leader_has_just_enabled_authentication(tmp_path):
+async def test_a_repeated_renewal_is_denied_as_soon_as_the_leader_needs_a_token(tmp_path):
     async with http_frontends(tmp_path, consul_app.make_app, "a", "b", "c") as frontends:
         users, registries = Users(frontends), frontends.world.registries
         # The users are changed through the first member, which therefore must not lag.
@@ -326,10 +326,12 @@ async def test_a_renewal_is_repeated_if_the_leader_has_just_enabled_authenticati
         token = f"X-Consul-Token: {await users.long_lived_token('root')}"
         await users("AuthDisable")
         await follower.member.linearize()
-        await client.warm_up(renew, "", token)
+        await client.warm_up(renew, "")
         async with lagging(follower):
             await users("AuthEnable")
         assert not follower.member.users.state.enabled
+        assert await client.compare(renew, "") == 403
+        await follower.member.linearize()
         assert await client.compare(renew, "", token) == 200
         assert await client.compare(renew, "") == 404
 
