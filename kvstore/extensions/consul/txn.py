@@ -101,7 +101,7 @@ class TxnEndpoint:
             return ConsulResult({"Results": [], "Errors": None})
         stale = may_be_stale(self._member, req.max_stale_s)
         caught_up = bool(reads) and await self._store.prepare_reads(reads, stale=stale)
-        if caught_up:
+        if caught_up and not req.is_still_authorized:
             await req.authenticate(self._context.authenticator)
         is_compact = caught_up and not req.has("pretty") and self._context.registry.has_leader
         if is_compact and (rows := self._store.indexed_reads(reads)):

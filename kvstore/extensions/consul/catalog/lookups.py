@@ -313,9 +313,11 @@ class ServiceReader:
                 return req.wait(changed, is_shared=req.text("near") != "_agent")
         # Catching up follows the wait, so that it also covers the queries that have joined it.
         # A member that is shutting down releases them without a leader.
-        if request.wait_end is not WaitEnd.SHUTDOWN:
+        if request.wait_end is WaitEnd.SHUTDOWN:
+            await self._settle(req)
+        else:
             await self.catch_up(req)
-        if request.wait_end is not None:
+        if request.wait_end is not None and not req.is_still_authorized:
             await req.authenticate(self._context.authenticator)
             await self._settle(req)
         return change_index.index(topic)

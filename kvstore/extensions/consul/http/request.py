@@ -108,6 +108,12 @@ class ConsulRequest:
         name = self.request.channel.peer
         return _remote_address(name[0]) if isinstance(name, tuple) else ""
 
+    @property
+    def is_still_authorized(self) -> bool:
+        """Whether the token is still valid and has the permissions with which it was verified."""
+        is_authorized = self.request.is_authorized
+        return is_authorized is not None and is_authorized()
+
     async def authenticate(self, authenticator: HttpAuthenticator) -> None:
         """Verifies the token and sets `permissions`. A handler repeats this after a long wait,
         during which the token may have expired."""

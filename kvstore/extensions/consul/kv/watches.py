@@ -117,7 +117,8 @@ class KeyWatches:
         if wait_end is None and (wait := await self.wait_after(req, req.index, ranges)) is not None:
             return wait
         changed = wait_end is None or wait_end is WaitEnd.CHANGE
-        await req.authenticate(self._authenticator)
+        if not req.is_still_authorized:
+            await req.authenticate(self._authenticator)
         revision, result = await self.shared_result(req, ranges, build, min_revision)
         if result.index is not None and result.index > req.index:
             return result.with_index(result.index)
