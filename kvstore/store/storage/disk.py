@@ -169,18 +169,14 @@ class OsFile:
             return os.fstat(self._fd).st_size
 
     def read_at(self, offset: int, size_bytes: int) -> bytes:
-        chunks = []
         try:
-            while size_bytes > 0:
-                chunk = os.pread(self._fd, size_bytes, offset)
-                if not chunk:
-                    break
-                chunks.append(chunk)
-                offset += len(chunk)
-                size_bytes -= len(chunk)
+            data = more = os.pread(self._fd, size_bytes, offset)
+            while more and len(data) < size_bytes:
+                more = os.pread(self._fd, size_bytes - len(data), offset + len(data))
+                data += more
         except OSError as error:
             raise DiskError.of(f"reading at byte {offset}", self.path, error) from error
-        return chunks[0] if len(chunks) == 1 else b"".join(chunks)
+        return data
 
     def write_at(self, offset: int, data: bytes | memoryview) -> None:
         try:

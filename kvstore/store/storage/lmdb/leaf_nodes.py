@@ -10,6 +10,7 @@ NODE: Final = struct.Struct("=IHH")
 BIG_VALUE: Final = 1
 """The flag of a node that has a reference to overflow pages in place of its value."""
 
+_NODE_BYTES: Final = 8
 _unpack_node: Final = NODE.unpack_from
 
 
@@ -20,7 +21,6 @@ class LeafNodes:
 
     def __init__(self, page: bytes, offsets: list[int], *, is_aligned: bool) -> None:
         """LMDB 1.0 `is_aligned`: it pads keys, and has longer references. Raises struct.error."""
-        body = page[NODE.size :]
         padding, reference_bytes = (1, 24) if is_aligned else (0, 8)
         keys: list[bytes] = []
         records: list[bytes] = []
@@ -31,16 +31,18 @@ class LeafNodes:
         # A leaf often has few records, so one loop is much faster than a list for each field.
         for at in offsets:
             size, flag, key_size = _unpack_node(page, at)
-            end = at + key_size
-            keys.append(body[at:end])
+            key_start = at + _NODE_BYTES
+            end = key_start + key_size
+            key = page[key_start:end]
+            keys.append(key)
             if flag or is_aligned:
                 flags |= flag
                 start = end + (key_size & padding)
                 end = start + (reference_bytes if flag == BIG_VALUE else size)
-                records.append(keys[-1] + body[start:end])
+                records.append(key + page[start:end])
             else:
                 end += size
-                records.append(body[at:end])
+                records.append(page[key_start:end])
             used_bytes += (end - at + 1) & -2
             if key_size > longest_key:
                 longest_key = key_size
@@ -48,7 +50,7 @@ class LeafNodes:
         self.records = records
         """Each key followed by its value or reference."""
         self.used_bytes = used_bytes
-        """The size of the keys and values, with each node padded to an even size."""
+        """The size of the nodes, each padded to an even size."""
         self.flags = flags
         """The union of the nodes' flags."""
         self.longest_key = longest_key

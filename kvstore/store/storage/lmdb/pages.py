@@ -53,7 +53,13 @@ _META: Final = struct.Struct("=II16x48s48sQQ")
 _DATABASE: Final = struct.Struct("=IHHQQQQQ")
 _BOUNDS: Final = struct.Struct("=HHH")
 _NUMBER: Final = struct.Struct("=Q")
-_BRANCH, _LEAF, _OVERFLOW, _META_PAGE = 1, 2, 4, 8
+_unpack_node: Final = NODE.unpack_from
+_unpack_number: Final = _NUMBER.unpack_from
+_unpack_page_count: Final = struct.Struct("=I").unpack_from
+_BRANCH: Final = 1
+_LEAF: Final = 2
+_OVERFLOW: Final = 4
+_META_PAGE: Final = 8
 _PAGE_KINDS: Final = 0x6F
 """The flags that determine how LMDB reads a page."""
 _TABLE: Final = 2
@@ -64,6 +70,8 @@ _ABOVE_ALL_KEYS: Final = b"\xff" * 512
 _TAIL: Final = "/tail"
 """The suffix of the table that has the rest of another table's long keys (`long_keys`)."""
 _FREE_LIST, _MAIN = "(free list)", "(main)"
+_UNVERIFIED_READ_BYTES_MAX: Final = 2 * 1024**2
+"""A value up to this size is read together with the header that confirms its size."""
 
 
 class Problem(NamedTuple):
@@ -84,11 +92,21 @@ class _Database(NamedTuple):
     root: int
 
 
+class _Counts:
+    """What has been found in one database."""
+
+    def __init__(self) -> None:
+        self.branch_pages = 0
+        self.leaf_pages = 0
+        self.overflow_pages = 0
+        self.records = 0
+
+
 class _CorruptPageError(Exception):
     """The current page cannot be used."""
 
 
-def _require(condition: object, reason: str) -> None:
+def _require(condition: bool, reason: str) -> None:
     if not condition:
         raise _CorruptPageError(reason)
 
@@ -122,6 +140,8 @@ class PageVerifier:
         self.records: dict[str, int] = {}
         """The number of records that were found in each table."""
         self._header_bytes = self._page_bytes = self._transaction = 0
+        self._is_lmdb_1 = False
+        """Whether the file has the format of LMDB 1.0."""
         self._seen = bytearray()
         self._tables: dict[str, _Database] = {}
         self._pointers: Counter[str] = Counter()
@@ -129,10 +149,11 @@ class PageVerifier:
         """By table, the pointers to long-key nodes, and the recorded number of those nodes."""
         # The database that is being verified.
         self._name = ""
+        self._is_table = False
+        """False for the free list and the main database, whose records have no checksums."""
         self._seed = self._pointer_bytes = 0
         self._crc_reset = b""
-        self._found: Counter[int] = Counter()
-        """Its pages by kind, and its records under 0."""
+        self._found = _Counts()
 
     def run(self) -> list[Problem]:
         """Returns up to `max_problems` problems. An unreadable page is one too."""
@@ -147,7 +168,7 @@ class PageVerifier:
         for name, table in self._tables.items():
             if name not in self._without:
                 self._database(name, table)
-                self.records[name] = self._found[0]
+                self.records[name] = self._found.records
         if self._without:
             return self.problems
         self._database(_FREE_LIST, free_list)
@@ -180,6 +201,8 @@ class PageVerifier:
         page_bytes = _DATABASE.unpack(_META.unpack(self._read(header, _META.size))[2])[0]
         _require(page_bytes.bit_count() == 1 and 512 <= page_bytes <= 65536, "invalid page size")
         self._page_bytes, self._summarize = page_bytes, leaf_summarizer(start)
+        self._is_lmdb_1 = header == _HEADER_BYTES[3]
+        self._unpack_header = _page_header(header).unpack_from
         before, pages = b"", self._read(0, 2 * page_bytes)
         while pages != before:  # a commit may be writing one of them
             before, pages = pages, self._read(0, 2 * page_bytes)
@@ -200,7 +223,7 @@ class PageVerifier:
         self._transaction, last, free_list, main = metas[odd > even]
         # Free pages at the end may never have been written.
         is_plausible = last < 2**40 and self._read(max(last - 2**20, 0) * page_bytes, 1)
-        _require(last and is_plausible, "invalid size")
+        _require(bool(last and is_plausible), "invalid size")
         self._seen = bytearray(last + 1)
         is_usable = self._unchanged and page_bytes == mmap.PAGESIZE
         self._unchanged = self._unchanged.ljust(last + 1, b"\0") if is_usable else b""
@@ -208,17 +231,22 @@ class PageVerifier:
         self._claim(0, 2)
         return free_list, main
 
-    def _claim(self, number: int, count: int = 1) -> None:
+    def _claim(self, number: int, count: int) -> None:
         """Accounts for pages, which must not have been referenced before."""
-        pages = self._seen[number : number + count]
-        if not len(pages) == count > 0:
+        seen, end = self._seen, number + count
+        if count == 0 or end > len(seen):
             raise _CorruptPageError(f"page {number} is beyond the end of the store")
-        if 1 in pages:
+        if seen[number] if count == 1 else 1 in seen[number:end]:
             raise _CorruptPageError(f"page {number} is referenced twice")
-        self._seen[number : number + count] = b"\1" * count
+        if count == 1:
+            seen[number] = 1
+        else:
+            seen[number:end] = b"\1" * count
 
     def _database(self, name: str, record: _Database) -> None:
-        self._name, self._found = name, Counter()
+        self._name = name
+        self._is_table = name not in (_MAIN, _FREE_LIST)
+        self._found = found = _Counts()
         self._seed = table_seed(name)
         self._crc_reset = crc_reset_bytes(self._seed)
         self._pointer_bytes = KEY_BYTES_MAX + 1 + name.endswith(_TAIL) * ID_BYTES
@@ -233,14 +261,14 @@ class PageVerifier:
             self._report(f"the record of table {name}", "invalid flags or depth")
         elif record.depth:
             self._page(record.root, record.depth, b"", None)
-        if self._unchanged and record.overflow_pages > self._found[_OVERFLOW]:
-            self._skipped_overflow_pages += record.overflow_pages - self._found[_OVERFLOW]
-            self._found[_OVERFLOW] = record.overflow_pages
-        found = tuple(self._found[kind] for kind in (_BRANCH, _LEAF, _OVERFLOW, 0))
-        if len(self.problems) == known and found != record[3:7]:
+        if self._unchanged and record.overflow_pages > found.overflow_pages:
+            self._skipped_overflow_pages += record.overflow_pages - found.overflow_pages
+            found.overflow_pages = record.overflow_pages
+        pages = found.branch_pages, found.leaf_pages, found.overflow_pages
+        if len(self.problems) == known and (pages, found.records) != (record[3:6], record.records):
             self._report(
                 f"table {name}",
-                f"it has {found[3]} records in {sum(found[:3])} pages, but should have "
+                f"it has {found.records} records in {sum(pages)} pages, but should have "
                 f"{record.records} in {sum(record[3:6])}",
             )
 
@@ -248,54 +276,58 @@ class PageVerifier:
         """Verifies a subtree whose keys must be at least `low` and less than `high`."""
         if len(self.problems) >= self._max_problems:
             return
-        kind, header = _LEAF if depth == 1 else _BRANCH, self._header_bytes
+        header = self._header_bytes
         try:
-            self._claim(number)
-            page = self._read_page(number, kind)
-            _, lower, upper = _BOUNDS.unpack_from(page, header - _BOUNDS.size)
-            if header == _HEADER_BYTES[3]:  # its offsets exclude the header
+            self._claim(number, 1)
+            kind = _LEAF if depth == 1 else _BRANCH
+            page, lower, upper = self._read_page(number, kind, self._page_bytes)
+            if self._is_lmdb_1:  # its offsets exclude the header
                 page = page[header:]
                 header = 0
             _require(header < lower <= upper and lower % 2 == 0, "invalid bounds")
-            offsets = memoryview(page)[header:lower].cast("H").tolist()
+            offsets: list[int] = memoryview(page[header:lower]).cast("H").tolist()
             _require(min(offsets) == upper and len(set(offsets)) == len(offsets), "invalid nodes")
-            self._found[kind] += 1
             if depth > 1:
-                self._branch(number, page, offsets, depth, low, high)
+                self._found.branch_pages += 1
+                self._branch(number, page, offsets, upper, depth, low, high)
             else:
-                self._leaf(page, offsets, low, high)
+                self._found.leaf_pages += 1
+                self._leaf(page, offsets, upper, low, high)
         except (_CorruptPageError, struct.error, UnicodeDecodeError, DiskError) as error:
             self._report(f"table {self._name}, page {number}", error)
 
-    def _read_page(self, number: int, kind: int) -> bytes:
-        page = self._read(number * self._page_bytes, self._page_bytes)
-        _require(len(page) == self._page_bytes, "the file is truncated")
-        flags = _BOUNDS.unpack_from(page, self._header_bytes - _BOUNDS.size)[0]
-        _require(
-            (_NUMBER.unpack_from(page)[0], flags) == (number, kind), "invalid page number or flags"
-        )
-        if self._header_bytes == _HEADER_BYTES[3]:
+    def _read_page(self, number: int, kind: int, size_bytes: int) -> tuple[bytes, int, int]:
+        """Returns up to `size_bytes` from the start of a page, and the bounds in its header."""
+        data = self._read(number * self._page_bytes, size_bytes)
+        _require(len(data) >= self._page_bytes, "the file is truncated")
+        found: int
+        flags: int
+        found, flags, lower, upper = self._unpack_header(data)
+        _require(found == number and flags == kind, "invalid page number or flags")
+        if self._is_lmdb_1:
             # LMDB 1.0 would modify a page of a later transaction in place.
-            written_in = _NUMBER.unpack_from(page, _NUMBER.size)[0]
+            written_in: int = _unpack_number(data, _NUMBER.size)[0]
             _require(written_in <= self._transaction, "invalid transaction")
-        return page
+        return data, lower, upper
 
     def _branch(
         self,
         number: int,
         page: bytes,
         offsets: list[int],
+        upper: int,
         depth: int,
         low: bytes,
         high: bytes | None,
     ) -> None:
         unpack, body = NODE.unpack_from, page[NODE.size :]
         numbers, upper_bits, key_sizes = zip(*[unpack(page, at) for at in offsets], strict=True)
-        _require_filled(page, offsets, sum(size + (size & 1) for size in key_sizes))
+        key_bytes = sum(size + (size & 1) for size in key_sizes)
+        _require_filled(page, upper, NODE.size * len(offsets) + key_bytes)
         keys = [body[at : at + size] for at, size in zip(offsets, key_sizes, strict=True)]
         keys = [low, *self._sortable(keys[1:])]  # LMDB ignores the first one
         _require_order(keys, low, high)
-        leaves = self._leaves if depth == 2 and self._name not in (_MAIN, _FREE_LIST) else ()
+        leaves = self._leaves if depth == 2 and self._is_table else ()
         seen, sizes = self._seen, []
         for child, bits, start, end in zip(
             numbers, upper_bits, keys, [*keys[1:], high], strict=True
@@ -304,62 +336,74 @@ class PageVerifier:
             leaf = leaves[child] if start and not bits and child < len(leaves) else None
             if leaf and leaf[1] > leaf[2] and not self._unchanged[number]:
                 # Below a changed branch, a leaf may be unchanged because its write was lost.
-                leaf = self._summarize(self._read_page(child, _LEAF), child, "ends")
+                content = self._read_page(child, _LEAF, self._page_bytes)[0]
+                leaf = self._summarize(content, child, "ends")
             if leaf and end and start <= leaf[1] and leaf[2] < end and not seen[child]:
                 seen[child] = 1
                 sizes.append(leaf[0])
             else:
                 self._page(child | bits << 32, depth - 1, start, end)
-        self._found.update({0: sum(sizes), _LEAF: len(sizes)})
+        self._found.records += sum(sizes)
+        self._found.leaf_pages += len(sizes)
 
-    def _leaf(self, page: bytes, offsets: list[int], low: bytes, high: bytes | None) -> None:
-        nodes = LeafNodes(page, offsets, is_aligned=self._header_bytes == _HEADER_BYTES[3])
+    def _leaf(
+        self, page: bytes, offsets: list[int], upper: int, low: bytes, high: bytes | None
+    ) -> None:
+        nodes = LeafNodes(page, offsets, is_aligned=self._is_lmdb_1)
         keys, records = nodes.keys, nodes.records
         if nodes.longest_key >= self._pointer_bytes:
             pointers = list(map(len, keys)).count(self._pointer_bytes)
             self._pointers[self._name.removesuffix(_TAIL)] += pointers
-        self._found[0] += len(offsets)
-        _require_filled(page, offsets, nodes.used_bytes)
+        self._found.records += len(offsets)
+        _require_filled(page, upper, nodes.used_bytes)
         _require_order(self._sortable(keys), low, high)
         if keys[0] == NODES and self._name.endswith(_TAIL):
             self._nodes[self._name] = int.from_bytes(records[0][len(NODES) : -CRC_BYTES])
-        is_plain = not (nodes.flags or self._name in (_MAIN, _FREE_LIST))
+        is_plain = self._is_table and not nodes.flags
         if is_plain and _extend(self._seed, self._crc_reset.join(records)) == RESIDUE:
             return
+        is_main = self._name == _MAIN
+        size: int
+        flag: int
         for key, record, at in zip(keys, records, offsets, strict=True):
-            size, flag, _ = NODE.unpack_from(page, at)
+            size, flag, _ = _unpack_node(page, at)
             value = record[len(key) :]
             try:
-                _require(flag in ((_TABLE,) if self._name == _MAIN else (0, BIG_VALUE)), "flags")
+                _require(flag == _TABLE if is_main else flag in (0, BIG_VALUE), "flags")
                 self._record(key, self._overflow(value, size) if flag == BIG_VALUE else value)
             except (_CorruptPageError, DiskError) as error:
                 self._report(f"table {self._name}, key {key[:64].hex()} (hex)", error)
 
-    def _overflow(self, reference: bytes, size: int) -> bytes:
+    def _overflow(self, reference: bytes, size: int) -> memoryview:
         """Returns a value that has its own pages."""
-        header, (number,) = self._header_bytes, _NUMBER.unpack_from(reference)
+        header, page_bytes = self._header_bytes, self._page_bytes
+        end = header + size
+        number: int = _unpack_number(reference)[0]
         _require(number < len(self._seen), "an overflow page is beyond the end of the store")
-        page = self._read_page(number, _OVERFLOW)
-        (count,) = struct.unpack_from("=I", page, header - 4)
-        repeated = reference[16:] in (b"", _NUMBER.pack(count))
-        _require(repeated and header + size <= count * len(page), "invalid number of pages")
+        first_bytes = end if page_bytes < end <= _UNVERIFIED_READ_BYTES_MAX else page_bytes
+        data = self._read_page(number, _OVERFLOW, first_bytes)[0]
+        count: int = _unpack_page_count(data, header - 4)[0]
+        repeated = len(reference) <= 16 or reference[16:] == _NUMBER.pack(count)
+        _require(repeated and end <= count * page_bytes, "invalid number of pages")
         self._claim(number, count)
-        self._found[_OVERFLOW] += count
-        return self._read(number * len(page) + header, size)
+        self._found.overflow_pages += count
+        if end > first_bytes:
+            data = self._read(number * page_bytes, end)
+        return memoryview(data)[header:end]
 
-    def _record(self, key: bytes, value: bytes) -> None:
-        if self._name == _MAIN:
+    def _record(self, key: bytes, value: bytes | memoryview) -> None:
+        if self._is_table:
+            crc: int = _extend(_extend(self._seed, key), value)
+            _require(crc == RESIDUE, "record checksum mismatch")
+        elif self._name == _MAIN:
             self._tables[key.removesuffix(b"\0").decode()] = _Database(*_DATABASE.unpack(value))
-        elif self._name == _FREE_LIST:
+        else:
             (transaction,), (count,) = _NUMBER.unpack(key), _NUMBER.unpack_from(value)
             _require(transaction <= self._transaction and 8 * count < len(value), "invalid entry")
             pages = struct.unpack_from(f"={count}Q", value, 8)
             _require(all(map(lt, pages[1:], pages, strict=False)), "free pages are out of order")
             for number in pages:
-                self._claim(number)
-        else:
-            crc = _extend(_extend(self._seed, key), value)
-            _require(crc == RESIDUE, "record checksum mismatch")
+                self._claim(number, 1)
 
     def _sortable(self, keys: list[bytes]) -> list[bytes]:
         if self._name != _FREE_LIST:
@@ -379,7 +423,7 @@ def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, KeysRead], Leaf 
     base = 0 if is_old else header
     key_start = base + NODE.size
     last_max = mmap.PAGESIZE - key_start
-    unpack = struct.Struct(f"=Q{header - 14}xHHH").unpack_from
+    unpack = _page_header(header).unpack_from
 
     def summarize(page: bytes, number: int, which: KeysRead) -> Leaf | None:
         found, flags, lower, first = unpack(page)
@@ -403,13 +447,19 @@ def leaf_summarizer(first_page: bytes) -> Callable[[bytes, int, KeysRead], Leaf 
     return summarize
 
 
-def _require_filled(page: bytes, offsets: list[int], used_bytes: int) -> None:
-    """Verifies that the nodes fill the rest of the page. `used_bytes` is the size of their keys and
-    values, with each node padded to an even size."""
-    total = NODE.size * len(offsets) + used_bytes
-    _require(min(offsets) + total == len(page), "a node is missing or has an invalid size")
+def _page_header(header_bytes: int) -> struct.Struct:
+    """Returns the layout of a page's own number, flags, and bounds of its unused space."""
+    return struct.Struct(f"=Q{header_bytes - _NUMBER.size - _BOUNDS.size}xHHH")
+
+
+def _require_filled(page: bytes, upper: int, node_bytes: int) -> None:
+    """Verifies that the nodes, each padded to an even size, fill the page from `upper` on."""
+    _require(upper + node_bytes == len(page), "a node is missing or has an invalid size")
 
 
 def _require_order(keys: list[bytes], low: bytes, high: bytes | None) -> None:
-    in_range = low <= keys[0] and (high is None or keys[-1] < high)
-    _require(in_range and all(map(lt, keys, keys[1:], strict=False)), "keys are out of order")
+    is_ordered = low <= keys[0] and (high is None or keys[-1] < high)
+    for index in range(1, len(keys)):
+        if keys[index] <= keys[index - 1]:
+            is_ordered = False
+    _require(is_ordered, "keys are out of order")

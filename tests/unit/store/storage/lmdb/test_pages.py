@@ -125,6 +125,25 @@ def test_corruption_is_reported_or_harmless(tmp_path: Path, engine: int, times: 
     assert reported > times * 0.6
 
 
+@ENGINES
+@pytest.mark.parametrize("size_bytes", [3000, PAGE, 3 * 1024**2])
+def test_a_value_with_its_own_pages_is_verified(
+    tmp_path: Path, engine: int, size_bytes: int
+) -> None:
+    value = random.Random(6).randbytes(size_bytes)
+    with closing(create(tmp_path / "store", engine)) as store:
+        with closing(store.write()) as txn:
+            txn.put("plain", b"large", value)
+            txn.commit()
+        store.copy_to(tmp_path / "copy")
+    intact = (tmp_path / "copy").read_bytes()
+    assert verify(intact) == ([], 1)
+    start, node = intact.index(value), intact.index(b"large") - 8
+    number, count, size = start - start % PAGE, range(start - 4, start), range(node, node + 4)
+    for at in (number, *count, *size, start, start + size_bytes - 1):
+        assert verify(intact[:at] + bytes([intact[at] ^ 1]) + intact[at + 1 :])[0], at - start
+
+
 def test_only_an_unreadable_page_is_corrupt(tmp_path: Path) -> None:
     with closing(create(tmp_path / "store", 0)) as store:
         churn(store, random.Random(3), {})
