@@ -21,7 +21,7 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Protocol, Self
+from typing import Final, NoReturn, Self
 
 import google_crc32c
 import msgpack
@@ -47,6 +47,9 @@ _TRAILER_BYTES_MAX: Final = _FRAME.size + 1 + 9 + 9
 """The maximum size of a trailer frame, which holds a list of two integers."""
 _NAME: Final = re.compile(r"snap-([0-9a-f]{16})-([0-9a-f]{16})\.kvs")
 _TEMP_SUFFIX: Final = ".tmp"
+_NO_SNAPSHOT: Final = "not a snapshot file"
+_CHECKSUM_MISMATCH: Final = "frame checksum mismatch"
+_TRAILER_MISMATCH: Final = "the trailer does not match the contents of the file"
 
 _extend = google_crc32c.extend
 
@@ -61,13 +64,6 @@ class SnapshotHeader:
     conf: ConfState
     cluster_id: int
     engine: EngineInfo
-
-
-class FrameSource(Protocol):
-    """The methods of `File` that reading a snapshot from its start uses."""
-
-    def size(self) -> int: ...
-    def read_at(self, offset: int, size_bytes: int) -> bytes: ...
 
 
 def snapshot_name(index: int, term: int) -> str:
@@ -129,7 +125,7 @@ class FrameEncoder:
 
     def end(self) -> bytes:
         """Returns the trailer frame."""
-        payload: bytes = msgpack.packb([self._image_bytes, self._chunks])
+        payload = _trailer(self._image_bytes, self._chunks)
         return self._head(_TRAILER, payload) + payload
 
     def _head(self, kind: int, payload: bytes) -> bytes:
@@ -138,10 +134,103 @@ class FrameEncoder:
         return start + self._chain.to_bytes(4, "big")
 
 
+class FrameDecoder:
+    """Verifies a snapshot file that is passed to it in pieces of any size, without copying them."""
+
+    def __init__(self, path: Path) -> None:
+        """`path` is the file that errors name."""
+        self._path = path
+        self.position = 0
+        """The number of bytes that have been consumed."""
+        self.missing_bytes = len(_MAGIC)
+        """What is left of the current field: the magic number, a frame header or a payload."""
+        self._parts: list[memoryview] = []
+        """What has been consumed of that field."""
+        self._frame_start = 0
+        self._kind = 0
+        """The kind of the frame whose payload is the current field, or else 0."""
+        self._expected_kinds: tuple[int, ...] = (_HEADER,)
+        """Empty after the trailer."""
+        self._chain = self._crc = 0
+        self._image_bytes = self._chunks = 0
+
+    def feed(self, data: bytes | memoryview) -> Iterator[list[memoryview]]:
+        """Yields the verified payloads that `data` completes, each in parts: the header, then the
+        image chunks. Raises SnapshotCorruptError."""
+        left = memoryview(data)
+        while self._expected_kinds:
+            part, left = left[: self.missing_bytes], left[self.missing_bytes :]
+            if part:
+                self._parts.append(part)
+            self.position += len(part)
+            self.missing_bytes -= len(part)
+            if self._kind:
+                self._chain = _extend(self._chain, part)
+            if self.missing_bytes:
+                return
+            parts, self._parts = self._parts, []
+            if not self._frame_start:
+                self._check_magic(b"".join(parts))
+            elif not self._kind:
+                self._begin_frame(b"".join(parts))
+            elif self._end_frame(parts) != _TRAILER:
+                yield parts
+        if left:
+            self._fail(_TRAILER_MISMATCH)
+
+    def finish(self) -> None:
+        """Raises SnapshotCorruptError unless the whole file has been consumed."""
+        if not self._frame_start:
+            self._fail(_NO_SNAPSHOT)
+        if self._expected_kinds:
+            self._fail(_CHECKSUM_MISMATCH if self._kind else "the file ends before its trailer")
+
+    def _check_magic(self, magic: bytes) -> None:
+        if magic != _MAGIC:
+            self._fail(_NO_SNAPSHOT)
+        self._expect_frame()
+
+    def _expect_frame(self) -> None:
+        self._frame_start = self.position
+        self._kind = 0
+        self.missing_bytes = _FRAME.size
+
+    def _begin_frame(self, head: bytes) -> None:
+        # Frames have a fixed order, and each checksum is chained to the previous one.
+        kind, length, self._crc = _FRAME.unpack(head)
+        if kind not in self._expected_kinds or length > SNAPSHOT_CHUNK_BYTES_MAX:
+            self._fail(f"unexpected frame of kind {kind}, {length} bytes")
+        self._chain = _extend(self._chain, head[:5])
+        self._kind = kind
+        self.missing_bytes = length
+
+    def _end_frame(self, payload: list[memoryview]) -> int:
+        """Returns the kind of the frame."""
+        if self._chain != self._crc:
+            self._fail(_CHECKSUM_MISMATCH)
+        kind = self._kind
+        self._expect_frame()
+        self._expected_kinds = () if kind == _TRAILER else (_CHUNK, _TRAILER)
+        if kind == _CHUNK:
+            self._image_bytes += sum(map(len, payload))
+            self._chunks += 1
+        if kind == _TRAILER and b"".join(payload) != _trailer(self._image_bytes, self._chunks):
+            self._fail(_TRAILER_MISMATCH)
+        return kind
+
+    def _fail(self, reason: str) -> NoReturn:
+        raise SnapshotCorruptError(self._path, self._frame_start, reason)
+
+
+def _trailer(image_bytes: int, chunks: int) -> bytes:
+    payload: bytes = msgpack.packb([image_bytes, chunks])
+    return payload
+
+
 def framed_bytes(header: SnapshotHeader, image_bytes: int, chunk_bytes: int) -> int:
     """Returns the size of a snapshot whose chunks, except the last, have `chunk_bytes`."""
     chunks = -(-image_bytes // chunk_bytes)
-    payloads = encode_header(header) + msgpack.packb([image_bytes, chunks])
+    payloads = encode_header(header) + _trailer(image_bytes, chunks)
     return len(_MAGIC) + (chunks + 2) * _FRAME.size + len(payloads) + image_bytes
 
 
@@ -174,7 +263,7 @@ class TempSnapshot:
         if not self._published:
             self._disk.unlink(self._temp_path)
 
-    def _append(self, data: bytes) -> None:
+    def _append(self, data: bytes | memoryview) -> None:
         left = memoryview(data)
         while left:
             free = self._buffer[self._filled :]
@@ -275,7 +364,7 @@ def verify(disk: Disk, path: Path, stop: Callable[[], bool] = lambda: False) -> 
 def read_header(disk: Disk, path: Path) -> SnapshotHeader:
     """Returns a snapshot's header without verifying the rest of the file."""
     with closing(disk.open(path)) as file:
-        return parse_header(path, next(read_frames(file, path)))
+        return parse_header(path, next(_read_frames(file, path)))
 
 
 def describe_foreign(disk: Disk, directory: Path, cluster_id: int) -> str:
@@ -295,7 +384,7 @@ def quick_check(disk: Disk, path: Path) -> None:
     """Raises SnapshotCorruptError if the file is truncated, misnamed or not a snapshot. Reads only
     its ends."""
     with closing(disk.open(path)) as file:
-        payload = next(read_frames(file, path))
+        payload = next(_read_frames(file, path))
         parse_header(path, payload)
         size = file.size()
         end = file.read_at(max(0, size - _TRAILER_BYTES_MAX), _TRAILER_BYTES_MAX)
@@ -321,7 +410,7 @@ def content_bytes(disk: Disk, path: Path) -> int:
     """
     with closing(disk.open(path)) as file:
         if file.read_at(0, len(_MAGIC)) != _MAGIC:
-            raise SnapshotCorruptError(path, 0, "not a snapshot file")
+            raise SnapshotCorruptError(path, 0, _NO_SNAPSHOT)
         position, kind = len(_MAGIC), _HEADER
         while kind != _TRAILER:
             start = file.read_at(position, _FRAME.size)
@@ -417,47 +506,15 @@ def _frames(disk: Disk, path: Path) -> Generator[bytes]:
     """Yields the verified payloads: the header, then the image chunks."""
     with closing(disk.open(path)) as file:
         file.drop_cache()
-        yield from read_frames(file, path)
+        yield from _read_frames(file, path)
 
 
-def read_frames(file: FrameSource, path: Path) -> Iterator[bytes]:
+def _read_frames(file: File, path: Path) -> Iterator[bytes]:
     """Like `_frames`. It reads each byte once, and no further than the next frame's header."""
-    if file.read_at(0, len(_MAGIC)) != _MAGIC:
-        raise SnapshotCorruptError(path, 0, "not a snapshot file")
-    position, chain = len(_MAGIC), 0
-    image_bytes = chunks = 0
-    expected: tuple[int, ...] = (_HEADER,)
-    start = file.read_at(position, _FRAME.size)
-    while True:
-        # Frames have a fixed order, and each checksum is chained to the previous one.
-        if len(start) < _FRAME.size:
-            raise SnapshotCorruptError(path, position, "the file ends before its trailer")
-        kind, length, crc = _FRAME.unpack(start)
-        if kind not in expected or length > SNAPSHOT_CHUNK_BYTES_MAX:
-            raise SnapshotCorruptError(
-                path, position, f"unexpected frame of kind {kind}, {length} bytes"
-            )
-        # Fetch the next frame's header in the same read.
-        data = file.read_at(position + _FRAME.size, length + _FRAME.size)
-        payload = data[:length]
-        chain = _extend(_extend(chain, start[:5]), payload)
-        start = data[length:]
-        if len(payload) < length or chain != crc:
-            raise SnapshotCorruptError(path, position, "frame checksum mismatch")
-        position += _FRAME.size + length
-        if kind == _TRAILER:
-            break
-        expected = (_CHUNK, _TRAILER)
-        if kind == _CHUNK:
-            image_bytes += length
-            chunks += 1
-        yield payload
-
-    # The trailer must match the chunks and be the last data in the file.
-    if payload != msgpack.packb([image_bytes, chunks]) or file.size() != position:
-        raise SnapshotCorruptError(
-            path, position, "the trailer does not match the contents of the file"
-        )
+    decoder = FrameDecoder(path)
+    while data := file.read_at(decoder.position, decoder.missing_bytes + _FRAME.size):
+        yield from map(b"".join, decoder.feed(data))
+    decoder.finish()
 
 
 def _check_name(path: Path, name: str, header: SnapshotHeader) -> None:

@@ -14,6 +14,7 @@ from kvstore.store.storage.errors import CopyCanceledError, DiskError, SnapshotC
 from kvstore.store.storage.limits import THROTTLED_WRITE_BYTES
 from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.snapshot import (
+    FrameDecoder,
     SnapshotHeader,
     SnapshotWriter,
     extract_to,
@@ -113,6 +114,25 @@ def test_every_truncation_and_appended_byte_is_detected(disk: FakeDisk) -> None:
         for look in (quick_check, verify):
             with pytest.raises(SnapshotCorruptError):
                 look(disk, path)
+
+
+def decode(content: bytes, piece_bytes: int) -> list[bytes]:
+    decoder, payloads = FrameDecoder(DIRECTORY), []
+    for start in range(0, len(content), piece_bytes):
+        payloads += map(b"".join, decoder.feed(content[start : start + piece_bytes]))
+    decoder.finish()
+    return payloads
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 7, 1000])
+def test_pieces_of_any_size_are_decoded_and_verified(disk: FakeDisk, piece_bytes: int) -> None:
+    content = bytes(disk.content(make(disk, 5, b"image " * 5)))
+    assert decode(content, piece_bytes)[1:] == [b"image " * 5]
+    for at in range(len(content)):
+        flipped = content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]
+        for corrupt in (flipped, content[:at], content + content[: at + 1]):
+            with pytest.raises(SnapshotCorruptError):
+                decode(corrupt, piece_bytes)
 
 
 def test_prune_does_not_count_snapshots_that_are_ahead_of_the_state(disk: FakeDisk) -> None:
