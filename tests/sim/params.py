@@ -157,6 +157,7 @@ _RARE: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("kvstore.store.member.applier.APPLY_SLICE_OPERATIONS", (1, 2)),
     ("kvstore.store.member.applier.LONG_BATCH_SLICES", (2,)),
     ("kvstore.store.peers.snapshot_transfer.CHUNK_BYTES", (512, 4096)),
+    ("kvstore.store.peers.snapshot_transfer.CHUNKS_BATCH_BYTES", (1, 8192)),
     ("kvstore.store.member.runtime.SWEEP_SLICE_REVISIONS", (1, 7)),
     ("kvstore.store.member.membership.validator.HEALTHY_CONNECTION_S", (0.2, 1.0)),
     ("kvstore.store.member.timing.REQUEST_TIMEOUT_BASE_S", (0.5, 1.5)),

@@ -56,6 +56,11 @@ class FramedConnection(asyncio.Protocol, ABC):
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)
 
+    def write_parts(self, parts: Sequence[bytes | memoryview]) -> None:
+        """Like `write`, for several parts, which take one system call and are not copied."""
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.writelines(parts)
+
     def unsent_bytes(self) -> int:
         """Returns the size of the write buffer."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()

@@ -95,6 +95,9 @@ treat all further data as part of one frame."""
 CHUNK_BYTES: Final = 256 * 1024
 """The chunk size of snapshot transfers. Members of version 1.1 reject larger chunks."""
 
+CHUNKS_BATCH_BYTES: Final = 2 * 1024**2
+"""The size of received chunks from which they are passed to the threads that write them."""
+
 CHUNKS_QUEUED_BYTES_MAX: Final = 8 * 1024**2
 """The size of received chunks above which reading pauses until earlier ones have been written."""
 

@@ -32,6 +32,7 @@ from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.dialer import Dialer, OutboundConnection
 from kvstore.store.peers.limits import (
     CHUNK_BYTES,
+    CHUNKS_BATCH_BYTES,
     CHUNKS_QUEUED_BYTES_MAX,
     KEEPALIVE_BLOCK_BYTES_MIN,
     SNAPSHOT_IDLE_S,
@@ -46,6 +47,7 @@ from kvstore.store.peers.wire import (
     check_types,
     chunk_frame_start,
     frame,
+    read_chunk,
 )
 from kvstore.store.storage.disk import Disk
 from kvstore.store.storage.errors import StorageError
@@ -106,9 +108,12 @@ class _SnapshotConnection(OutboundConnection):
         self._wakeup.set()
 
     def write(self, data: bytes | memoryview) -> None:
-        super().write(data)
+        self.write_parts((data,))
+
+    def write_parts(self, parts: Sequence[bytes | memoryview]) -> None:
+        super().write_parts(parts)
         if self._window is not None:
-            self._window.sent(len(data), asyncio.get_running_loop().time())
+            self._window.sent(sum(map(len, parts)), asyncio.get_running_loop().time())
 
     def drained(self) -> None:
         self._wakeup.set()
@@ -134,9 +139,8 @@ class _SnapshotConnection(OutboundConnection):
         """Sends data in chunks, unless the outcome is known. Raises TimeoutError."""
         start = 0
         while start < len(data) and not self.outcome.done():
-            chunk = data[start : start + self.chunk_bytes]
-            self.write(chunk_frame_start(chunk))
-            self.write(chunk)
+            chunk = memoryview(data)[start : start + self.chunk_bytes]
+            self.write_parts((chunk_frame_start(chunk), chunk))
             start += len(chunk)
             faults.point("transfer.chunk_sent")
             await self._wait_writable()
@@ -251,10 +255,13 @@ class SnapshotReception:
         self._sink = sink
         self._message: InstallSnapshot | None = None
         self._size_bytes = self.missing_bytes = -1  # Unknown until the sender announces the size.
-        self._chunks: list[bytes] = []
+        self._chunks: list[bytes | memoryview] = []
         self._queued_bytes = 0
-        self._arrived = asyncio.Event()
-        self.task = asyncio.get_running_loop().create_task(self._receive(before))
+        self._ready = asyncio.Event()
+        """Set when the announcement, a batch of chunks or the last chunk has arrived."""
+        self._loop = asyncio.get_running_loop()
+        self._received_at = self._loop.time()
+        self.task = self._loop.create_task(self._receive(before))
 
     def lost(self) -> None:
         """Cancels the transfer because its connection has closed, unless all data has arrived.
@@ -266,18 +273,18 @@ class SnapshotReception:
 
     def on_data(self) -> None:
         """Resets the idle timeout because data was received, even if not a whole chunk."""
-        self._arrived.set()
+        self._received_at = self._loop.time()
 
     def received(self, kind: int, fields: Sequence[Any]) -> None:
         """Handles a frame from the sender. Raises FrameError or WireError."""
         if self._message is None:
             self._begin(kind, fields)
         elif kind == FrameKind.CHUNK:
-            check_types(fields, int, bytes)
-            self._take(*fields)
+            checksum, chunk = read_chunk(fields)
+            self._take(checksum, chunk)
         else:
             raise FrameError(f"expected CHUNK, got frame kind {kind}")
-        self._arrived.set()
+        self.on_data()
 
     def _begin(self, kind: int, fields: Sequence[Any]) -> None:
         if kind != FrameKind.SNAPSHOT:
@@ -292,6 +299,7 @@ class SnapshotReception:
             raise FrameError(f"invalid snapshot size of {fields[1]} bytes")
         self._message, self._size_bytes = message, fields[1]
         self.missing_bytes = self._size_bytes
+        self._ready.set()
         _LOG.info(
             "receiving snapshot at index %d from %x, %d bytes",
             message.meta.index,
@@ -299,7 +307,7 @@ class SnapshotReception:
             self.missing_bytes,
         )
 
-    def _take(self, checksum: int, chunk: bytes) -> None:
+    def _take(self, checksum: int, chunk: bytes | memoryview) -> None:
         if google_crc32c.value(chunk) != checksum:
             self.abort("a chunk has a wrong checksum")
             return
@@ -308,8 +316,13 @@ class SnapshotReception:
         self.missing_bytes -= len(chunk)
         self._chunks.append(chunk)
         self._queued_bytes += len(chunk)
+        if self._is_batch_complete():
+            self._ready.set()
         if self._queued_bytes > CHUNKS_QUEUED_BYTES_MAX:
             self._connection.pause_receiving(True)
+
+    def _is_batch_complete(self) -> bool:
+        return self._queued_bytes >= CHUNKS_BATCH_BYTES or not self.missing_bytes
 
     def abort(self, text: str) -> None:
         """Aborts the transfer and sends the reason to the sender."""
@@ -339,9 +352,13 @@ class SnapshotReception:
             self._connection.close("snapshot transfer finished")
 
     async def _next(self) -> None:
-        async with asyncio.timeout(SNAPSHOT_IDLE_S):
-            await self._arrived.wait()
-        self._arrived.clear()
+        """Waits for `_ready`. Raises TimeoutError if the sender sends nothing for too long."""
+        idle_since = self._loop.time()
+        while not await wait_event(self._ready, idle_since + SNAPSHOT_IDLE_S - self._loop.time()):
+            if self._received_at <= idle_since:
+                raise TimeoutError("the sender stopped responding")
+            idle_since = self._received_at
+        self._ready.clear()
 
     async def _write(self, message: InstallSnapshot) -> Path:
         """Writes and verifies the file, and returns its path."""
@@ -393,7 +410,7 @@ class SnapshotReception:
 
     async def _write_chunks(self, receiver: SnapshotReceiver) -> None:
         while self._chunks or self.missing_bytes:
-            if not self._chunks:
+            if not self._is_batch_complete():
                 await self._next()
                 continue
             chunks, self._chunks, self._queued_bytes = self._chunks, [], 0

@@ -23,6 +23,7 @@ FrameError.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable, Iterator, Sequence
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
@@ -44,7 +45,8 @@ VERSION: Final = 1
 _NOT_RESTORED: Final = RestoreIdentity()
 _LENGTH_BYTES: Final = 4
 _HEAD_BYTES: Final = _LENGTH_BYTES + 4
-_MSGPACK_BIN_32: Final = b"\xc6"
+_PIECE_BYTES_MIN: Final = 4096
+"""Smaller pieces of an incomplete frame are joined at once, which limits their overhead."""
 
 
 class FrameError(ValueError):
@@ -87,6 +89,13 @@ class FrameKind(IntEnum):
 
 
 _MESSAGES: Final = int(FrameKind.MESSAGES)
+_CHUNK: Final = int(FrameKind.CHUNK)
+_CHUNK_FIELDS: Final = struct.Struct(">3sIcI")
+"""What precedes the data in the payload of a CHUNK frame: `_CHUNK_PREFIX`, the CRC, `_BIN_32` and
+the length. msgpack would copy the data, so these fields are encoded and decoded without it."""
+_CHUNK_PREFIX: Final = bytes((0x93, _CHUNK, 0xCE))
+"""In msgpack, an array of three elements, the kind, and the type of a 32-bit integer."""
+_BIN_32: Final = b"\xc6"
 
 
 class Purpose(IntEnum):
@@ -123,12 +132,10 @@ def frame(kind: FrameKind, *fields: Any) -> bytes:
     return _framed(kind, msgpack.packb((int(kind), *fields)))
 
 
-def chunk_frame_start(chunk: bytes) -> bytes:
+def chunk_frame_start(chunk: bytes | memoryview) -> bytes:
     """Returns the part of a CHUNK frame that precedes `chunk`, which is thus never copied."""
     crc: int = google_crc32c.value(chunk)
-    fields: bytes = msgpack.packb((int(FrameKind.CHUNK), crc, None))
-    # The chunk's type and length replace the None, which is one byte.
-    start = fields[:-1] + _MSGPACK_BIN_32 + len(chunk).to_bytes(4, "big")
+    start = _CHUNK_FIELDS.pack(_CHUNK_PREFIX, crc, _BIN_32, len(chunk))
     length = (len(start) + len(chunk)).to_bytes(_LENGTH_BYTES, "big")
     return length + _checksum(length + start, chunk) + start
 
@@ -140,7 +147,7 @@ def _framed(kind: FrameKind, packed: bytes) -> bytes:
     return b"".join((length, _checksum(length, packed), packed))
 
 
-def _checksum(length: bytes, packed: bytes) -> bytes:
+def _checksum(length: bytes, packed: bytes | memoryview) -> bytes:
     crc: int = google_crc32c.extend(google_crc32c.value(length), packed)
     return crc.to_bytes(4, "big")
 
@@ -172,12 +179,16 @@ class MessageFrames:
 
 
 class FrameReader:
-    """Splits a byte stream into frames."""
+    """Splits a byte stream into frames. It copies a large payload only once."""
 
-    __slots__ = ("_buffer", "limit_bytes")
+    __slots__ = ("_head", "_missing_bytes", "_pieces", "limit_bytes")
 
     def __init__(self, limit_bytes: int) -> None:
-        self._buffer = bytearray()
+        self._head = b""
+        """The length and checksum of an incomplete frame, as far as they have arrived."""
+        self._pieces: list[bytes | memoryview] = []
+        self._missing_bytes = 0
+        """What has arrived of its payload, and the size of the rest."""
         self.limit_bytes = limit_bytes
         """The maximum frame size. It is raised after the handshake."""
 
@@ -187,9 +198,10 @@ class FrameReader:
 
         Iteration raises FrameError after the last valid frame.
         """
-        if not self._buffer and (payload := self._single_frame(bytes(data))) is not None:
+        data = bytes(data)
+        if not self._head and (payload := self._single_frame(data)) is not None:
             return (payload,)
-        return self._buffered_frames(data)
+        return self._frames(data)
 
     def _single_frame(self, data: bytes) -> bytes | None:
         """Returns the payload if `data` is exactly one valid frame, which is the common case."""
@@ -200,30 +212,57 @@ class FrameReader:
         packed = data[_HEAD_BYTES:]
         return packed if data[_LENGTH_BYTES:_HEAD_BYTES] == _checksum(length, packed) else None
 
-    def _buffered_frames(self, data: bytes) -> Iterator[bytes]:
-        buffer = self._buffer
-        buffer += data
+    def _frames(self, data: bytes) -> Iterator[bytes]:
         start = 0
-        while len(buffer) - start >= _LENGTH_BYTES:
-            length = bytes(buffer[start : start + _LENGTH_BYTES])
-            size_bytes = int.from_bytes(length, "big")
+        if self._missing_bytes:
+            start = min(self._missing_bytes, len(data))
+            self._add_piece(memoryview(data)[:start])
+            if self._missing_bytes:
+                return
+            packed = b"".join(self._pieces)
+            self._pieces.clear()
+            yield _verified(self._head, packed)
+        else:
+            data = self._head + data
+        while len(data) - start >= _LENGTH_BYTES:
+            size_bytes = int.from_bytes(data[start : start + _LENGTH_BYTES], "big")
             if size_bytes > self.limit_bytes:
                 raise FrameError(
                     f"frame of {size_bytes} bytes exceeds the limit of {self.limit_bytes}"
                 )
             body = start + _HEAD_BYTES
-            if len(buffer) < body + size_bytes:
+            if len(data) < body:
                 break
-            packed = bytes(memoryview(buffer)[body : body + size_bytes])
-            if buffer[start + _LENGTH_BYTES : body] != _checksum(length, packed):
-                raise FrameError("frame checksum mismatch")
+            if len(data) < body + size_bytes:
+                self._missing_bytes = size_bytes
+                self._add_piece(memoryview(data)[body:])
+                break
+            yield _verified(data[start:body], data[body : body + size_bytes])
             start = body + size_bytes
-            yield packed
-        del buffer[:start]
+        self._head = data[start : start + _HEAD_BYTES]
+
+    def _add_piece(self, piece: memoryview) -> None:
+        self._missing_bytes -= len(piece)
+        if self._pieces and len(self._pieces[-1]) + len(piece) < _PIECE_BYTES_MIN:
+            self._pieces[-1] = b"".join((self._pieces[-1], piece))
+        else:
+            self._pieces.append(piece)
+
+
+def _verified(head: bytes, packed: bytes) -> bytes:
+    """Returns the payload of a frame with this length and checksum. Raises FrameError."""
+    if head[_LENGTH_BYTES:] != _checksum(head[:_LENGTH_BYTES], packed):
+        raise FrameError("frame checksum mismatch")
+    return packed
 
 
 def unpack(packed: bytes) -> tuple[int, list[Any]]:
     """Decodes a payload into the frame's kind and fields. Raises FrameError."""
+    if packed.startswith(_CHUNK_PREFIX) and len(packed) >= _CHUNK_FIELDS.size:
+        _, crc, data_type, size_bytes = _CHUNK_FIELDS.unpack_from(packed)
+        chunk = memoryview(packed)[_CHUNK_FIELDS.size :]
+        if data_type == _BIN_32 and size_bytes == len(chunk):
+            return _CHUNK, [crc, chunk]
     try:
         fields = msgpack.unpackb(packed)
     except (ValueError, TypeError, OverflowError) as error:
@@ -240,6 +279,13 @@ def check_types(fields: Sequence[Any], *types: type) -> None:
     for value, expected in zip(fields, types, strict=True):
         if type(value) is not expected:
             raise FrameError(f"expected {expected.__name__}, got {type(value).__name__}")
+
+
+def read_chunk(fields: Sequence[Any]) -> tuple[int, bytes | memoryview]:
+    """Decodes the fields of CHUNK, which the caller must still verify. Raises FrameError."""
+    is_view = bool(fields) and type(fields[-1]) is memoryview
+    check_types(fields, int, memoryview if is_view else bytes)
+    return fields[0], fields[1]
 
 
 def hello_frame(hello: Hello) -> bytes:

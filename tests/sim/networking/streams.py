@@ -71,6 +71,10 @@ class _StreamEnd:
                 data = data[:at] + bytes([data[at] ^ 1 << rng.below(8)]) + data[at + 1 :]
         self._carry(self.other.arrived, data)
 
+    def writelines(self, parts: Sequence[bytes | memoryview]) -> None:
+        for part in parts:
+            self.write(bytes(part))
+
     def close(self) -> None:
         if not self._closing:
             self._closing = True

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from typing import Any
 
+import google_crc32c
 import msgpack
 import pytest
 from hypothesis import strategies as st
@@ -86,6 +88,42 @@ def test_incomplete_frames_are_buffered() -> None:
     assert read_all(reader, [encoded[:-1]]) == []
     assert read_all(reader, [encoded[-1:] + encoded[:2]]) == [(FrameKind.PING, [7])]
     assert read_all(reader, [encoded[2:]]) == [(FrameKind.PING, [7])]
+
+
+def test_frame_that_arrives_in_single_bytes_takes_little_more_memory_than_its_size() -> None:
+    encoded, reader = wire.frame(FrameKind.REPLY, 1, bytes(10_000)), FrameReader(1 << 16)
+    tracemalloc.start()
+    try:
+        for at in range(len(encoded) - 1):
+            assert not list(reader.feed(encoded[at : at + 1]))
+        assert tracemalloc.get_traced_memory()[0] < 3 * len(encoded)
+    finally:
+        tracemalloc.stop()
+    assert read_all(reader, [encoded[-1:]]) == [(FrameKind.REPLY, [1, bytes(10_000)])]
+
+
+def test_flipped_bit_is_found_wherever_the_frame_is_split() -> None:
+    encoded = wire.frame(FrameKind.REPLY, 1, b"payload")
+    for at in range(4, len(encoded)):
+        corrupt = encoded[:at] + bytes([encoded[at] ^ 1]) + encoded[at + 1 :]
+        for cut in range(len(encoded)):
+            with pytest.raises(FrameError, match="checksum mismatch"):
+                read_all(FrameReader(100), [corrupt[:cut], corrupt[cut:]])
+
+
+@pytest.mark.parametrize("size_bytes", [0, 1, 255, 256, 65_535, 65_536])
+def test_chunk_frames_are_compatible_with_msgpack(size_bytes: int) -> None:
+    """Version 1.1 encodes and decodes them with msgpack."""
+    chunk = b"x" * size_bytes
+    crc = google_crc32c.value(chunk)
+    for encoded in (wire.chunk_frame_start(chunk) + chunk, wire.frame(FrameKind.CHUNK, crc, chunk)):
+        (packed,) = FrameReader(1 << 20).feed(encoded)
+        assert msgpack.unpackb(packed) == [FrameKind.CHUNK, crc, chunk]
+        kind, fields = wire.unpack(packed)
+        assert (kind, wire.read_chunk(fields)) == (FrameKind.CHUNK, (crc, chunk))
+        for malformed in (packed[:-1], packed + b"x"):
+            with pytest.raises(FrameError):
+                wire.unpack(malformed)
 
 
 def test_oversized_length_is_rejected_before_buffering() -> None:
