@@ -205,7 +205,8 @@ def test_corrupt_or_unexpected_snapshot_is_not_accepted(disk: FakeDisk) -> None:
     raw[-1] ^= 1
     with SnapshotReceiver(disk, there, there / "store", index=5, term=3) as receiver:
         receiver.write([bytes(raw)])
-        receiver.extract([bytes(raw)])
+        with pytest.raises(SnapshotCorruptError):
+            receiver.extract([bytes(raw)])
         receiver.sync()
         with pytest.raises(SnapshotCorruptError):
             receiver.finish()
