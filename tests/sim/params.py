@@ -157,7 +157,6 @@ _RARE: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("kvstore.store.member.applier.APPLY_SLICE_OPERATIONS", (1, 2)),
     ("kvstore.store.member.applier.LONG_BATCH_SLICES", (2,)),
     ("kvstore.store.peers.snapshot_transfer.CHUNK_BYTES", (512, 4096)),
-    ("kvstore.store.peers.snapshot_transfer.CHUNKS_BATCH_BYTES", (1, 8192)),
     ("kvstore.store.member.runtime.SWEEP_SLICE_REVISIONS", (1, 7)),
     ("kvstore.store.member.membership.validator.HEALTHY_CONNECTION_S", (0.2, 1.0)),
     ("kvstore.store.member.timing.REQUEST_TIMEOUT_BASE_S", (0.5, 1.5)),
@@ -394,6 +393,8 @@ def _members(params: Params, rng: Prng) -> None:
         params.bounds["kvstore.store.member.data.snapshot_sender.LIVE_SNAPSHOT_MIN_BYTES"] = 0
     if rng.fork("preferred snapshots").chance(1, 4):
         params.bounds["kvstore.store.member.data.snapshot_sender.REPLAY_COST_BYTES_MIN"] = 0
+    if rng.fork("small batches of chunks").chance(1, 2):
+        params.bounds["kvstore.store.peers.snapshot_transfer.CHUNKS_BATCH_BYTES"] = 1
     params.slow_disk_per_mille = rng.pick((0, 0, 5, 50))
     params.watch_progress_interval_s = rng.pick((0.5, 5.0, 600.0))
     params.hash_check_s = rng.pick((1.0, 10.0))
