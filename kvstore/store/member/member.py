@@ -7,9 +7,9 @@ parts. All methods must be called on the event loop that ran `start`.
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 
 from kvstore.base.metrics import Metrics
+from kvstore.base.supervisor import Supervisor
 from kvstore.base.tasks import shielded
 from kvstore.store.member.callbacks import Done, awaited
 from kvstore.store.member.config import MemberConfig
@@ -22,10 +22,12 @@ from kvstore.store.member.maintenance.maintenance import Maintenance
 from kvstore.store.member.membership.membership import Membership
 from kvstore.store.member.membership.protection import PortProtection
 from kvstore.store.member.membership.restored import RestoredStart
+from kvstore.store.member.observers import Overlay
+from kvstore.store.member.peer_rpc import PeerRpcClient
 from kvstore.store.member.results import encode_header
 from kvstore.store.member.runtime import launch
 from kvstore.store.member.status import StatusReports
-from kvstore.store.member.transport import PeerNetwork
+from kvstore.store.member.transport import JoinStatus, PeerNetwork
 from kvstore.store.member.users import Users
 from kvstore.store.member.writes.admission import WriteAdmission
 from kvstore.store.statemachine import ApplyResult, Principal, StateMachine
@@ -50,6 +52,8 @@ class Member:
         status       reports of the member's condition
         users        users, roles and permissions
 
+    Its `supervisor` owns the background tasks, including those of the layers above the member.
+
     Frequent operations take a callback (`done(value, error)`, called exactly once on the loop),
     which avoids a task and a future; infrequent ones are coroutines. If an operation has both
     forms, `x` takes the callback and `x_async` is the coroutine, which returns the value or raises
@@ -72,6 +76,7 @@ class Member:
         self._network = network
         self._metrics = metrics or Metrics()
         self._host = host or OsHost(self._metrics.backend_commit_seconds.time)
+        self.supervisor = Supervisor(self._metrics.task_failures)
         self.member_id = 0
         self.waits_for = ""  # what a slow startup is waiting for, for display
         self._stop_reason: asyncio.Future[StopReason] | None = None
@@ -87,18 +92,18 @@ class Member:
         """
         assert not hasattr(self, "_runtime"), "a member can be started only once"
         self._stop_reason = asyncio.get_running_loop().create_future()
-        report_waiting = partial(setattr, self, "waits_for")
         runtime = self._runtime = await launch(
             self.config,
             self._metrics,
             self.header,
             self._host,
             self._network,
+            self.supervisor,
+            self._join_status,
             self._fail,
-            report_waiting,
+            self._report_waiting,
         )
-        self.member_id, self.clock = runtime.member_id, runtime.core.clock
-        self.peer_rpc, self.attach_overlay = runtime.peer_rpc, runtime.attach_overlay
+        self.member_id = runtime.member_id
         self.users: Users = Users(
             self,
             runtime.core,
@@ -111,7 +116,12 @@ class Member:
         self.renewals = PendingRenewals(self, self.leases, self.users, runtime.core.rounds)
         self.restored = RestoredStart(self, runtime.opened.directory_id, self.cluster.update)
         self.maintenance: Maintenance = Maintenance(
-            self, runtime, self.cluster.propagation, self.restored, protection
+            self,
+            runtime,
+            self.supervisor.scope("maintenance"),
+            self.cluster.propagation,
+            self.restored,
+            protection,
         )
         self.admission: WriteAdmission = WriteAdmission(
             self, runtime, self.maintenance.quota, self.maintenance.features
@@ -126,6 +136,7 @@ class Member:
             self._stopped = True
             await self.maintenance.stop()
             await runtime.stop(clean=True)
+            await self.supervisor.stop()
             if not isinstance(error, OSError):
                 raise
             urls = ", ".join(self.config.listen_peer_urls)
@@ -144,6 +155,7 @@ class Member:
         await self.admission.close()
         await self.maintenance.stop()
         await self._runtime.stop(clean=clean)
+        await self.supervisor.stop()
         if not stop_reason.done():
             stop_reason.set_result(reason)
 
@@ -161,6 +173,19 @@ class Member:
         assert self._stop_reason is not None
         if not self._stop_reason.done():
             self._stop_reason.set_result(reason)
+
+    def _report_waiting(self, description: str) -> None:
+        self.waits_for = description
+
+    async def _join_status(self, requester_id: int) -> JoinStatus:
+        return await self.maintenance.join_checker.join_status(requester_id)
+
+    def attach_overlay(self, overlay: Overlay) -> None:
+        """Subscribes `overlay`, the registry, to this member's events."""
+        core = self._runtime.core
+        core.observers.attach(overlay)
+        if core.is_leader:
+            overlay.leadership_changed(True)
 
     # ---- state -----------------------------------------------------------------------------
 
@@ -186,6 +211,15 @@ class Member:
     def is_leader(self) -> bool:
         """Whether this member believes that it is the leader."""
         return self._runtime.core.is_leader
+
+    @property
+    def peer_rpc(self) -> PeerRpcClient:
+        """The client for RPCs to other members."""
+        return self._runtime.peer_rpc
+
+    def clock(self) -> float:
+        """Returns the event loop's monotonic time in seconds."""
+        return self._runtime.core.clock()
 
     def wall_ms(self) -> int:
         """Returns Unix time in milliseconds. For display only, never for deadlines."""

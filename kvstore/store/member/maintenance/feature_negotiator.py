@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Final
+from typing import Any
 
-from kvstore.errors import Code, EtcdError, detach
+from kvstore.errors import Code, EtcdError
 from kvstore.store.member.limits import PEER_CALL_TIMEOUT_S
 from kvstore.store.member.peer_rpc import FEATURES
 from kvstore.store.member.roles import WritingMember
@@ -25,7 +25,6 @@ from kvstore.store.statemachine.features import (
 )
 
 _LOG = logging.getLogger(__name__)
-_RETRY_S: Final = 1.0
 
 
 class FeatureNegotiator:
@@ -35,8 +34,6 @@ class FeatureNegotiator:
         self._member = member
         self.has_instances: Callable[[], bool] = lambda: False
         """Set by the registry, whose catalog is also readable while the store is swapped."""
-        self.needs_checkpoints = asyncio.Event()
-        """Set when this member has a lease checkpoint to write, but the feature is not enabled."""
         member.cluster.register_rpc(FEATURES, self._list_supported)
 
     async def _list_supported(self, _request: Any) -> list[str]:
@@ -58,17 +55,12 @@ class FeatureNegotiator:
             }
         await self._enable(candidates, members)
 
-    async def enable_checkpoints(self) -> None:
+    async def enable_checkpoints(self, needed: asyncio.Event) -> None:
         """Enables lease checkpoints when this member, as the leader, first needs to write one."""
         while LEASE_CHECKPOINTS not in self._member.machine.features:
-            await self.needs_checkpoints.wait()
-            self.needs_checkpoints.clear()
-            try:
-                await self.demand(LEASE_CHECKPOINTS)
-            except EtcdError as error:
-                detach(error)
-                _LOG.info("cannot enable lease checkpoints: %s; retrying", error)
-                await asyncio.sleep(_RETRY_S)
+            await needed.wait()
+            needed.clear()
+            await self.demand(LEASE_CHECKPOINTS)
 
     async def demand(self, name: str) -> None:
         """Enables an on-demand feature. Any member may call this.
