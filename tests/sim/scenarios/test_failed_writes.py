@@ -14,7 +14,7 @@ def test_deferred_messages_are_discarded_after_a_failed_write() -> None:
         loop, sent = leader.runtime.loop, []
         for _ in range(100):
             sim.call(leader, "KV/Range", rpc_pb2.RangeRequest(key=KEY))
-            if loop._deferred._timers:
+            if any(each.timer for each in loop._deferred._followers.values()):
                 break
         assert loop._deferred._timers
         loop._deferred._send = lambda *message: sent.append(message)

@@ -12,17 +12,24 @@ Rules:
    them stalls, a client waits for one delay, and another follower takes its position.
 2. Followers that forward reads, or wait for a forwarded write, receive everything immediately too.
 3. Appends to a follower are sent in the order in which Raft produced them.
+
+During a burst of writes, the next append also tells a follower what is committed. A commit notice
+therefore waits `NOTICE_DELAY_S` for it, except under rule 2. If it waits in vain, the writer may be
+waiting for that follower's watchers, so the following notices are sent at once.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from kvstore.store.member.limits import (
     DEFERRED_SEND_BYTES,
     DEFERRED_SEND_DELAY_S,
     FOLLOWER_ACTIVE_S,
+    NOTICE_DELAY_S,
+    PROMPT_NOTICES_S,
 )
 from raft.messages import (
     Append,
@@ -34,6 +41,9 @@ from raft.messages import (
     Message,
 )
 from raft.types import Entry
+
+_NEVER: Final = -1e9
+"""A time before every reading of the loop's clock."""
 
 
 class _AppendBatch:
@@ -88,6 +98,53 @@ class _Ranking:
         self.outside_quorum = by_speed[needed:]
 
 
+class _Follower:
+    """The deferred messages to one follower, and what decides whether to defer another."""
+
+    def __init__(self) -> None:
+        self.appends: _AppendBatch | None = None
+        self.heartbeat: Heartbeat | None = None
+        self.timer: asyncio.TimerHandle | None = None
+        """The timer that releases those two."""
+        self.notice: CommitNotice | None = None
+        self.notice_timer: asyncio.TimerHandle | None = None
+        self.prompt_notices_until = _NEVER
+        self.append_at = _NEVER
+        self.round_at = _NEVER
+        """The times of the last append and of the last ReadIndex heartbeat."""
+        self.is_in_burst = False
+        """Whether the last append closely followed the one before it."""
+        self.read_at = _NEVER
+        """The time at which the follower last forwarded a read."""
+        self.sent_commit = 0
+        """The last commit index that was sent."""
+
+    def take_notice(self) -> CommitNotice | None:
+        """Removes and returns the deferred commit notice."""
+        notice = self.notice
+        if self.notice_timer is not None:
+            self.notice_timer.cancel()
+        self.notice = None
+        self.notice_timer = None
+        return notice
+
+    def take_all(self) -> list[Message]:
+        """Removes and returns the deferred messages."""
+        messages: list[Message] = []
+        if self.appends is not None:
+            messages.append(self.appends.merged())
+        if (notice := self.take_notice()) is not None:
+            messages.append(notice)
+        if self.heartbeat is not None:
+            messages.append(self.heartbeat)
+        if self.timer is not None:
+            self.timer.cancel()
+        self.appends = None
+        self.heartbeat = None
+        self.timer = None
+        return messages
+
+
 class DeferredSender:
     """Sends a member's messages, deferring the leader's messages on which no client depends."""
 
@@ -102,113 +159,117 @@ class DeferredSender:
         self._send_to_peer = send
         self._forwarded_index = forwarded_index
         self._ranking = _Ranking(0, ())
-        self._appends: dict[int, _AppendBatch] = {}
-        self._heartbeats: dict[int, Heartbeat] = {}
-        self._append_at: dict[int, float] = {}
-        self._round_at: dict[int, float] = {}
-        """The times of the last append and of the last ReadIndex heartbeat for each follower."""
-        self._read_at: dict[int, float] = {}
-        """The time at which each follower last forwarded a read."""
-        self._sent_commit: dict[int, int] = {}
-        """The last commit index that was sent to each follower."""
-        self._timers: dict[int, asyncio.TimerHandle] = {}
-        """The timer that releases each follower's deferred messages."""
+        self._followers: dict[int, _Follower] = {}
 
     def received(self, messages: Sequence[Message], term: int, voters: Sequence[int]) -> None:
         """Updates a peer's rank, and flushes its messages if it forwards a read. Leader only."""
         ranking = self._ranking
         if ranking.term != term or ranking.voters != voters:
-            ranking = self._ranking = _Ranking(term, voters)
+            ranking = self._rank_anew(term, voters)
         for message in messages:
-            if message.term != term or message.sender not in voters:
+            if message.term != term or message.sender not in self._followers:
                 continue
             if type(message) is AppendReply and not message.rejected:
                 ranking.record_reply(message.sender, message.index, ranking.indexes)
             elif type(message) is HeartbeatReply:
                 ranking.record_reply(message.sender, message.read_id, ranking.rounds)
             elif type(message) is ForwardRead:
-                self._read_at[message.sender] = self._loop.time()
+                self._followers[message.sender].read_at = self._loop.time()
                 self._release(message.sender)
+
+    def _rank_anew(self, term: int, voters: Sequence[int]) -> _Ranking:
+        for peer_id in self._followers:
+            self._release(peer_id)
+        self._followers = {peer_id: _Follower() for peer_id in voters}
+        self._ranking = _Ranking(term, voters)
+        return self._ranking
 
     def send(self, peer_id: int, messages: list[Message]) -> None:
         """Sends or defers one turn's messages to a peer."""
-        has_append = Append in map(type, messages)
-        is_in_burst = has_append and self._follows_closely(peer_id, self._append_at)
-        if (
-            len(messages) == 1
-            and peer_id in self._ranking.outside_quorum
-            and self._defer(messages[0], is_in_burst)
-        ):
-            if peer_id not in self._timers:
-                self._timers[peer_id] = self._loop.call_later(
-                    DEFERRED_SEND_DELAY_S, self._release, peer_id
-                )
+        follower = self._followers.get(peer_id)
+        if follower is None:  # It is a learner, or this member has never led.
+            self._send_to_peer(peer_id, messages)
             return
-        if has_append and peer_id in self._appends:
-            messages = [*self._take(peer_id), *messages]
+        now: float = self._loop.time()
+        has_append = any(type(message) is Append for message in messages)
+        if has_append:
+            follower.is_in_burst = now - follower.append_at <= DEFERRED_SEND_DELAY_S
+            follower.append_at = now
+            follower.take_notice()
+        if len(messages) == 1 and self._defer(follower, messages[0], now):
+            return
+        if has_append and follower.appends is not None:
+            messages = [*follower.take_all(), *messages]
         self._send(peer_id, messages)
+
+    def close(self) -> None:
+        """Discards all deferred messages."""
+        for follower in self._followers.values():
+            follower.take_all()
+
+    def _defer(self, follower: _Follower, message: Message, now: float) -> bool:
+        """Defers a message if possible, and returns whether it did."""
+        peer_id = message.to
+        if message.term != self._ranking.term or self._has_clients(peer_id, follower, now):
+            return False
+        if type(message) is CommitNotice:
+            return self._defer_notice(follower, message, now)
+        if peer_id not in self._ranking.outside_quorum:
+            return False
+        if type(message) is Append:
+            is_deferred = self._defer_append(follower, message)
+        else:
+            is_deferred = type(message) is Heartbeat and self._defer_round(follower, message, now)
+        if is_deferred and follower.timer is None:
+            follower.timer = self._loop.call_later(DEFERRED_SEND_DELAY_S, self._release, peer_id)
+        return is_deferred
+
+    def _has_clients(self, peer_id: int, follower: _Follower, now: float) -> bool:
+        """Returns whether a client of this follower reads, or waits for a write."""
+        is_reading = now - follower.read_at < FOLLOWER_ACTIVE_S
+        return is_reading or self._forwarded_index(peer_id) > follower.sent_commit
+
+    def _defer_notice(self, follower: _Follower, notice: CommitNotice, now: float) -> bool:
+        if not follower.is_in_burst or now < follower.prompt_notices_until:
+            return False
+        follower.notice = notice
+        if follower.notice_timer is None:
+            release = self._release_notice
+            follower.notice_timer = self._loop.call_later(NOTICE_DELAY_S, release, notice.to)
+        return True
+
+    def _defer_append(self, follower: _Follower, append: Append) -> bool:
+        if not (append.entries and follower.is_in_burst):
+            return False
+        size_bytes = sum([len(entry.data) for entry in append.entries])
+        batch = follower.appends or _AppendBatch(append)
+        if not batch.accepts(append, size_bytes):
+            return False
+        batch.add(append, size_bytes)
+        follower.appends = batch
+        return True
+
+    def _defer_round(self, follower: _Follower, heartbeat: Heartbeat, now: float) -> bool:
+        if not heartbeat.read_id:
+            return False
+        is_in_burst = now - follower.round_at <= DEFERRED_SEND_DELAY_S
+        follower.round_at = now
+        if is_in_burst:
+            follower.heartbeat = heartbeat
+        return is_in_burst
+
+    def _release(self, peer_id: int) -> None:
+        if messages := self._followers[peer_id].take_all():
+            self._send(peer_id, messages)
+
+    def _release_notice(self, peer_id: int) -> None:
+        follower = self._followers[peer_id]
+        follower.prompt_notices_until = self._loop.time() + PROMPT_NOTICES_S
+        if (notice := follower.take_notice()) is not None:
+            self._send(peer_id, [notice])
 
     def _send(self, peer_id: int, messages: list[Message]) -> None:
         for message in messages:
             if type(message) is Append or type(message) is CommitNotice:
-                self._sent_commit[peer_id] = message.commit
+                self._followers[peer_id].sent_commit = message.commit
         self._send_to_peer(peer_id, messages)
-
-    def _defer(self, message: Message, is_in_burst: bool) -> bool:
-        """Defers a message if possible, and returns whether it did."""
-        peer_id = message.to
-        if message.term != self._ranking.term or self._has_clients(peer_id):
-            return False
-        if type(message) is Append and message.entries:
-            return is_in_burst and self._gather(message)
-        if (
-            type(message) is Heartbeat
-            and message.read_id
-            and self._follows_closely(peer_id, self._round_at)
-        ):
-            self._heartbeats[peer_id] = message
-            return True
-        return False
-
-    def _follows_closely(self, peer_id: int, times: dict[int, float]) -> bool:
-        """Records a message in `times`, and returns whether there was one just before it."""
-        before = times.get(peer_id)
-        now = self._loop.time()
-        times[peer_id] = now
-        return before is not None and now - before <= DEFERRED_SEND_DELAY_S
-
-    def _has_clients(self, peer_id: int) -> bool:
-        """Returns whether a client of this follower reads, or waits for a write."""
-        read_at = self._read_at.get(peer_id)
-        if read_at is not None and self._loop.time() - read_at < FOLLOWER_ACTIVE_S:
-            return True
-        return self._forwarded_index(peer_id) > self._sent_commit.get(peer_id, 0)
-
-    def _gather(self, append: Append) -> bool:
-        size_bytes = sum([len(entry.data) for entry in append.entries])
-        batch = self._appends.get(append.to) or _AppendBatch(append)
-        if not batch.accepts(append, size_bytes):
-            return False
-        batch.add(append, size_bytes)
-        self._appends[append.to] = batch
-        return True
-
-    def _take(self, peer_id: int) -> list[Message]:
-        """Removes and returns a follower's deferred messages."""
-        messages: list[Message] = []
-        if peer_id in self._appends:
-            messages.append(self._appends.pop(peer_id).merged())
-        if peer_id in self._heartbeats:
-            messages.append(self._heartbeats.pop(peer_id))
-        if peer_id in self._timers:
-            self._timers.pop(peer_id).cancel()
-        return messages
-
-    def _release(self, peer_id: int) -> None:
-        if messages := self._take(peer_id):
-            self._send(peer_id, messages)
-
-    def close(self) -> None:
-        """Discards all deferred messages."""
-        for peer_id in list(self._timers):
-            self._take(peer_id)

@@ -8,6 +8,8 @@ from kvstore.store.member.limits import (
     DEFERRED_SEND_BYTES,
     DEFERRED_SEND_DELAY_S,
     FOLLOWER_ACTIVE_S,
+    NOTICE_DELAY_S,
+    PROMPT_NOTICES_S,
 )
 from kvstore.store.member.replication.deferred_sender import DeferredSender
 from raft.messages import Append, AppendReply, CommitNotice, ForwardRead, Heartbeat, HeartbeatReply
@@ -29,6 +31,7 @@ class Leader:
         self.sender = DeferredSender(
             self.loop, lambda to, sent: self.sent[to].extend(sent), self.forwarded.get
         )
+        self.receive(HeartbeatReply(QUICK, LEADER, self.term, 0, 0))
         self.write()
         for peer in self.sent:
             self.acknowledge(peer)
@@ -62,6 +65,12 @@ class Leader:
 
     def confirm(self, peer):
         self.receive(HeartbeatReply(peer, LEADER, self.term, self.round, 0))
+
+    def commit(self, peer):
+        self.send(CommitNotice(LEADER, peer, self.term, self.last))
+
+    def notices(self, peer):
+        return [each.commit for each in self.sent[peer] if type(each) is CommitNotice]
 
     def appends(self, peer):
         return [[entry.index for entry in each.entries] for each in self.sent[peer]]
@@ -200,6 +209,51 @@ def test_batches_are_merged_too_but_a_large_one_is_not_deferred() -> None:
     assert not leader.sent[SLOW]
     leader.write(2, data=bytes(DEFERRED_SEND_BYTES))
     assert leader.appends(SLOW) == [[2, 3, 4, 5], [6, 7]]
+
+
+def test_only_the_last_write_of_a_burst_gets_a_commit_notice() -> None:
+    leader = Leader()
+    for _ in range(100):
+        leader.write()
+        leader.commit(QUICK)
+    assert leader.notices(QUICK) == []
+    leader.loop.run(NOTICE_DELAY_S + STEP_S)
+    assert leader.notices(QUICK) == [leader.last]
+
+
+@pytest.mark.parametrize("reason", ["isolated write", "reader", "writer", "learner"])
+def test_commit_notice_is_sent_at_once(reason: str) -> None:
+    leader, peer = Leader(), LEARNER if reason == "learner" else QUICK
+    if reason == "isolated write":
+        leader.loop.run(2 * DEFERRED_SEND_DELAY_S)
+    elif reason == "reader":
+        leader.receive(ForwardRead(peer, LEADER, 1, [7]))
+    elif reason == "writer":
+        leader.forwarded[peer] = leader.last + 1
+    leader.write()
+    leader.commit(peer)
+    assert leader.notices(peer) == [leader.last]
+
+
+def test_forwarded_read_releases_a_commit_notice() -> None:
+    leader = Leader()
+    leader.write()
+    leader.commit(QUICK)
+    leader.receive(ForwardRead(QUICK, LEADER, 1, [7]))
+    assert leader.notices(QUICK) == [leader.last]
+
+
+def test_writer_that_waits_for_a_followers_event_is_rarely_delayed() -> None:
+    leader, delays = Leader(), 0
+    rounds = round(5 * PROMPT_NOTICES_S / STEP_S)
+    for _ in range(rounds):
+        leader.write()
+        leader.commit(QUICK)
+        if leader.last not in leader.notices(QUICK):
+            delays += 1
+            leader.loop.run(NOTICE_DELAY_S)
+    assert len(leader.notices(QUICK)) == rounds
+    assert 4 <= delays <= 6
 
 
 def test_new_term_or_voter_set_resets_the_preferred_followers() -> None:
