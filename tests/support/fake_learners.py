@@ -16,6 +16,7 @@ from typing import Any
 import msgpack
 
 from kvstore.base.metrics import Metrics
+from kvstore.base.supervisor import Supervisor
 from kvstore.errors import Code
 from kvstore.store.member.peer_rpc import FEATURES
 from kvstore.store.member.replication.learner_relay import source_of
@@ -81,6 +82,7 @@ class QuickLearner:
                 urls,
                 dialer=dialer,
                 metrics=_METRICS,
+                supervisor=Supervisor(_METRICS.task_failures),
                 random=lambda: 0.5,
                 on_connected=lambda _link: None,
                 on_unreachable=lambda _peer: None,

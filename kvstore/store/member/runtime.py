@@ -252,6 +252,7 @@ class MemberRuntime:
             member_id=opened.member_id,
             config=self.config,
             metrics=self.metrics,
+            supervisor=self._supervisor.scope("peers"),
             snapshot_dir=opened.files.snapshot_dir,
             received_store=opened.files.received_store,
             on_messages=lambda arrived: self.loop.receive(self.disk_monitor.admitted(arrived)),

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from kvstore.base.metrics import Metrics
+from kvstore.base.supervisor import Supervisor
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.statemachine import MemberRecord
 from kvstore.store.statemachine.incarnation import NEVER_RESTORED, Incarnation, RestoreIdentity
@@ -121,6 +122,7 @@ class LocalMember:
     member_id: int
     config: MemberConfig
     metrics: Metrics
+    supervisor: Supervisor
     snapshot_dir: Path
     """The directory for received snapshot files, which use the storage layer's names."""
     received_store: Path

@@ -13,12 +13,14 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import count
 from typing import Final
 
 from kvstore.base import faults
 from kvstore.base.backoff import Backoff
 from kvstore.base.metrics import Metrics
+from kvstore.base.supervisor import Supervisor
 from kvstore.base.tasks import cancel_and_wait, wait_event
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.store.member.membership.validator import cluster_id_of
@@ -53,6 +55,7 @@ class Link:
         *,
         dialer: Dialer,
         metrics: Metrics,
+        supervisor: Supervisor,
         random: Callable[[], float],
         on_connected: Callable[[Link], object],
         on_unreachable: Callable[[int], None],
@@ -89,7 +92,8 @@ class Link:
         self.sent_bytes = metrics.peer_sent_bytes.labels(name)
         self._failures = metrics.peer_sent_failures.labels(name)
         self._round_trip = metrics.peer_round_trip_seconds.labels(name)
-        self._task = self._loop.create_task(self._keep_connected())
+        self._supervisor = supervisor
+        self._task = supervisor.start("connection", self._keep_connected)
         self._bulk_task: asyncio.Task[None] | None = None
         """The task that maintains the bulk connection while the main one is open."""
 
@@ -269,7 +273,7 @@ class Link:
         _LOG.info("connected to member %x at %s", self.peer_id, url)
         main.watch()
         self._on_connected(self)
-        self._bulk_task = self._loop.create_task(self._keep_bulk(url))
+        self._bulk_task = self._supervisor.start("bulk connection", partial(self._keep_bulk, url))
         reason = "this member is stopping"
         try:
             reason = await main.closed_reason

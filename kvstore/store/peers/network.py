@@ -259,6 +259,7 @@ class Peers:
             urls,
             dialer=self._dialer,
             metrics=self.local.metrics,
+            supervisor=self.local.supervisor,
             random=self._network.random,
             on_connected=lambda link: self._tasks.spawn(self._check_version(link)),
             on_unreachable=self.local.on_unreachable,

@@ -14,6 +14,7 @@ import google_crc32c
 import msgpack
 
 from kvstore.base.metrics import Metrics
+from kvstore.base.supervisor import Supervisor
 from kvstore.errors import EtcdError
 from kvstore.store.member import peer_rpc
 from kvstore.store.member.config import MemberConfig
@@ -168,7 +169,8 @@ def _local_member(directory: Path) -> LocalMember:
         cluster_id=_CLUSTER,
         member_id=_OWN,
         config=config,
-        metrics=Metrics(),
+        metrics=(metrics := Metrics()),
+        supervisor=Supervisor(metrics.task_failures),
         snapshot_dir=directory / "snap",
         received_store=directory / "next.received",
         on_messages=lambda _messages: None,

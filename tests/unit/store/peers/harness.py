@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from kvstore.base.metrics import Metrics
+from kvstore.base.supervisor import Supervisor
 from kvstore.errors import LEASE_NOT_FOUND
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.transport import Cluster, LocalMember
@@ -126,7 +127,8 @@ class PeerHarness:
             cluster_id=cluster_id,
             member_id=number,
             config=config,
-            metrics=Metrics(),
+            metrics=(metrics := Metrics()),
+            supervisor=Supervisor(metrics.task_failures),
             snapshot_dir=self.directory,
             received_store=self.directory.with_suffix(".mdb"),
             on_messages=lambda messages: self.batches.append(list(messages)),
