@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Protocol
@@ -33,6 +34,7 @@ from kvstore.store.member.limits import (
 from kvstore.store.member.transport import PeerTransport
 from kvstore.store.member.worker import Worker
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
+from kvstore.store.storage.snapshot import FRAME_HEADER_BYTES
 from kvstore.store.storage.snapshot_stream import FileImage, SnapshotStream
 from raft.errors import RaftError
 from raft.types import Fetch, SnapshotMeta
@@ -59,11 +61,18 @@ class _Content:
         self._stream = stream
         self._worker = worker
         self._pacer = StreamPacer(core)
+        self._blocks: deque[bytes] = deque()
 
     async def read(self) -> bytes:
-        block = await self._worker.run(self._stream.read)
-        await self._pacer.pace(len(block))
-        return block
+        if not self._blocks:
+            self._blocks += await self._worker.run(self._read_blocks)
+            await self._pacer.pace(sum(map(len, self._blocks)))
+        return self._blocks.popleft()
+
+    def _read_blocks(self) -> list[bytes]:
+        """Reads a frame's header together with its chunk, which saves a change of threads."""
+        first = self._stream.read()
+        return [first, self._stream.read()] if len(first) == FRAME_HEADER_BYTES else [first]
 
 
 class SnapshotSender:
