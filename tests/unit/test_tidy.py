@@ -321,10 +321,6 @@ def test_runtime_is_private_to_the_member_package() -> None:
 REMAINING_HOOKS = {
     "kvstore/registry/registry.py: self.member.maintenance.features.has_instances",
     "kvstore/registry/watch/subscribers.py: watching.on_left",
-    "kvstore/store/member/stages.py: read.done",
-    "kvstore/store/member/stages.py: read.start",
-    "kvstore/store/member/writes/quota_tracker.py: core.proposals.window_bytes",
-    "kvstore/store/member/writes/quota_tracker.py: self._core.proposals.is_overdrawn",
 }
 """The assignments that are still to be replaced. Add none."""
 

@@ -30,7 +30,6 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -59,6 +58,7 @@ from kvstore.store.member.reads.read_rounds import ReadRounds
 from kvstore.store.member.stages import StageRecorder
 from kvstore.store.member.timing import Timing, timeout_error
 from kvstore.store.member.writes.proposals import Pending, Proposals, RequestIds
+from kvstore.store.member.writes.quota_tracker import QuotaTracker
 from kvstore.store.statemachine import MEMBER, ApplyResult, Principal, StateMachine
 from kvstore.store.statemachine.command import CommandKind, encode, encode_as
 from kvstore.store.statemachine.features import AUTH, ZOOKEEPER, ZOOKEEPER_DISABLED
@@ -122,7 +122,9 @@ class MemberCore:
         self.timing = timing
         self.clock = clock
         self.hard_state = hard_state
-        self.proposals = Proposals(request_ids, timing.request_s)
+        self.jobs = ReadJobs(lambda: self.machine, clock)
+        self.quota = QuotaTracker(machine, lambda: self.machine, raft, self.jobs, clock)
+        self.proposals = Proposals(request_ids, timing.request_s, self.quota)
         self.stalls = StallHistory(timing.tick_s)
         self.lessor = Lessor(
             lambda id_: id_ in self.applier.machine.leases,
@@ -133,7 +135,6 @@ class MemberCore:
         )
         self._countdown = CheckpointCountdown(clock)
         self.rounds = ReadRounds(raft.read_index, timing.request_s, request_ids.next, wall_s)
-        self.jobs = ReadJobs(lambda: self.machine, clock)
         self.log_memory = LogMemory(raft, catchup_entries)
         self.applier = Applier(
             machine,
@@ -192,6 +193,10 @@ class MemberCore:
     def _is_renewable(self, lease_id: int) -> bool:
         lease = self.applier.machine.leases.get(lease_id)
         return lease is not None and not lease.ended
+
+    def record_stages(self, is_turning: Callable[[], bool]) -> None:
+        """Starts measuring the stages of traced requests."""
+        self.recorder = StageRecorder(is_turning)
 
     def _mark_removed(self) -> None:
         self.removed = True
@@ -300,7 +305,7 @@ class MemberCore:
     def read(self, read: Read, *, linearizable: bool = True) -> None:
         """Queues a linearizable read or, if `linearizable` is False, a read of the local state."""
         if self.recorder is not None:
-            self.recorder.read(read)
+            read = self.recorder.read(read)
         if self._stopped:
             read.done(None, STOPPED)
         elif linearizable:
@@ -675,19 +680,25 @@ class MemberCore:
 # The output of one step of a member: the I/O that its driver must perform.
 
 
-@dataclass(slots=True)
 class Work:
     """The I/O that one turn requests."""
 
-    persist: Persist | None
-    """The state to persist, after which the driver calls `persisted`. If it has a `snapshot`, the
-    driver first installs that and calls `installed`, which returns the batch to write."""
-    batch: WalBatch | None
-    """`persist` encoded for the WAL, or None if a snapshot must be installed first."""
-    snapshot_targets: list[int]
-    """The peers that need a snapshot. The outcome is reported to `raft.report_snapshot`."""
-    fetches: list[Fetch]
-    """The entries to read from the WAL and pass to `raft.fetched`."""
+    def __init__(
+        self,
+        persist: Persist | None,
+        batch: WalBatch | None,
+        snapshot_targets: list[int],
+        fetches: list[Fetch],
+    ) -> None:
+        self.persist = persist
+        """The state to persist, after which the driver calls `persisted`. If it has a `snapshot`,
+        the driver first installs that and calls `installed`, which returns the batch to write."""
+        self.batch = batch
+        """`persist` encoded for the WAL, or None if a snapshot must be installed first."""
+        self.snapshot_targets = snapshot_targets
+        """The peers that need a snapshot. The outcome is reported to `raft.report_snapshot`."""
+        self.fetches = fetches
+        """The entries to read from the WAL and pass to `raft.fetched`."""
 
 
 # ---- lost leader --------------------------------------------------------------------------------

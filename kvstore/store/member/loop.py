@@ -17,7 +17,6 @@ import contextlib
 import logging
 import math
 import time
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
@@ -296,9 +295,9 @@ class MemberLoop:
         self._schedule()
 
     def _send(self, messages: list[Message]) -> None:
-        by_peer: defaultdict[int, list[Message]] = defaultdict(list)
+        by_peer: dict[int, list[Message]] = {}
         for message in messages:
-            by_peer[message.to].append(message)
+            by_peer.setdefault(message.to, []).append(message)
         for peer_id, messages in by_peer.items():
             self._deferred.send(peer_id, messages)
 

@@ -193,11 +193,11 @@ class StageRecorder:
 
         return confirmed
 
-    def read(self, read: Read) -> None:
-        """Reports a read. Its stage begins when it gets a view of the store."""
+    def read(self, read: Read) -> Read:
+        """Returns a read that reports its stage, which begins when it gets a view of the store."""
         traces = current_traces()
         if not traces or self._is_turning():
-            return
+            return read
         start, done = read.start, read.done
         timeline = _Timeline(traces, "")
 
@@ -210,4 +210,4 @@ class StageRecorder:
                 timeline.advance("", {}, failed=error is not None)
             done(result, error)
 
-        read.start, read.done = timed_start, finish
+        return Read(timed_start, finish, read.caller, read.short)

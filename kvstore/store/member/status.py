@@ -14,7 +14,6 @@ from kvstore.store.member.maintenance.maintenance import CLUSTER_VERSION
 from kvstore.store.member.results import MemberStatus, RaftPosition, ReadResult
 from kvstore.store.member.roles import ReadingMember
 from kvstore.store.member.runtime import MemberRuntime
-from kvstore.store.member.stages import StageRecorder
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES
 from raft.types import Role
@@ -63,7 +62,7 @@ class StatusReports:
 
     def record_stages(self) -> None:
         """Starts measuring the stages of traced requests (see `stages`)."""
-        self._runtime.core.recorder = StageRecorder(self._runtime.loop.is_turning)
+        self._runtime.core.record_stages(self._runtime.loop.is_turning)
 
     def position(self) -> RaftPosition:
         """Returns this member's position in Raft."""

@@ -44,7 +44,6 @@ from kvstore.store.member.reads.staleness import StalenessLimit
 from kvstore.store.member.replication.learner_relay import LearnerRelay
 from kvstore.store.member.roles import WritingMember
 from kvstore.store.member.runtime import MemberRuntime
-from kvstore.store.member.writes.quota_tracker import QuotaTracker
 from kvstore.store.statemachine import MEMBER, Job, StateView
 from kvstore.store.statemachine.alarms import automatic
 from kvstore.store.statemachine.command import CommandKind, member_attributes_payload
@@ -127,7 +126,8 @@ class Maintenance:
         self.join_checker = JoinChecker(member, runtime)
         self.relay = LearnerRelay(member, runtime)
         self.staleness = StalenessLimit(member)
-        self.quota = QuotaTracker(runtime.core, self.alarm_soon)
+        self.quota = runtime.core.quota
+        self.quota.subscribe_to_full(lambda: self.alarm_soon(rpc_pb2.NOSPACE))
         self._defrag = AutoDefrag(runtime)
         runtime.subscribe_to_ticks(self.check_quota)
         self._alarm_task: asyncio.Task[None] | None = None

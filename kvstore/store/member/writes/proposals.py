@@ -21,7 +21,7 @@ includes the in-flight writes, so they are not proposed again.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Container
+from collections.abc import Container
 from itertools import takewhile
 from typing import Final, NamedTuple
 
@@ -35,12 +35,12 @@ from kvstore.store.member.limits import (
     MAX_QUEUED_WRITES,
     PROPOSE_CHUNK_BYTES,
 )
+from kvstore.store.member.writes.quota_tracker import UNLIMITED_WINDOW_BYTES, QuotaTracker
 from kvstore.store.statemachine import ApplyResult
 from kvstore.store.statemachine.command import CommandKind, kind_of
 
 _MASK_16: Final = (1 << 16) - 1
 _MASK_48: Final = (1 << 48) - 1
-UNLIMITED_WINDOW_BYTES: Final = 1 << 60
 _WRITE_OVERHEAD_BYTES: Final = 2048
 """What a write costs in addition to its data: a value can leave half a page unused."""
 _UNTHROTTLED_BYTES: Final = 256 * 1024
@@ -104,8 +104,12 @@ class Proposals:
     timeout.
     """
 
-    def __init__(self, ids: RequestIds, timeout_s: float) -> None:
+    def __init__(
+        self, ids: RequestIds, timeout_s: float, quota: QuotaTracker | None = None
+    ) -> None:
+        """`quota` limits the cost of the writes that are proposed but not applied yet."""
         self._ids = ids
+        self._quota = quota
         self._timeout_s = timeout_s
         self._pending: dict[int, Pending] = {}
         self._pending_bytes = 0
@@ -117,11 +121,6 @@ class Proposals:
         self._proposed: deque[_Proposed] = deque()
         self.retained_bytes = 0
         """The size of the proposed writes that are retained in case a leader change loses them."""
-        self.window_bytes: Callable[[], int] = lambda: UNLIMITED_WINDOW_BYTES
-        """Returns the limit on the cost of the proposed, unapplied writes (see `quota_tracker`)."""
-        self.is_overdrawn: Callable[[float], bool] | None = None
-        """Returns whether a write that arrived at this time must wait for room. None while the
-        store is within its quota."""
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -157,22 +156,24 @@ class Proposals:
         )
 
     def _must_wait_for_room(self) -> bool:
-        if self.is_overdrawn is None or not self._queue:
+        quota = self._quota
+        if quota is None or not quota.is_exceeded or not self._queue:
             return False
         first = self._pending.get(self._queue[0][0])
-        return first is not None and self.is_overdrawn(first.started)
+        return first is not None and quota.is_overdrawn(first.started)
 
     def _is_urgent(self, data: bytes) -> bool:
         """Returns whether an entry stops the queued writes, or makes the room that they need."""
         kind = kind_of(data)
-        return kind == _ALARM or (self.is_overdrawn is not None and kind in _MAKING_ROOM)
+        is_exceeded = self._quota is not None and self._quota.is_exceeded
+        return kind == _ALARM or (is_exceeded and kind in _MAKING_ROOM)
 
     def _window_left_bytes(self) -> int:
         if self._must_wait_for_room():
             return 0
-        if self._pending_cost_bytes <= _UNTHROTTLED_BYTES:
+        if self._quota is None or self._pending_cost_bytes <= _UNTHROTTLED_BYTES:
             return UNLIMITED_WINDOW_BYTES
-        return self.window_bytes() - self._proposed_cost_bytes
+        return self._quota.window_bytes() - self._proposed_cost_bytes
 
     def new_id(self) -> int:
         """Returns a request ID for a new entry."""

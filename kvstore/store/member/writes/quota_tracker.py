@@ -21,11 +21,13 @@ from contextlib import contextmanager
 from typing import Final
 
 from kvstore.errors import NO_SPACE
-from kvstore.pb.rpc_pb2 import NOSPACE, AlarmType
-from kvstore.store.member.core import MemberCore
-from kvstore.store.member.writes.proposals import UNLIMITED_WINDOW_BYTES
+from kvstore.pb.rpc_pb2 import NOSPACE
+from kvstore.store.member.reads.read_jobs import ReadJobs
+from kvstore.store.statemachine import StateMachine
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, reserve_bytes
+from raft.node import RaftNode
 
+UNLIMITED_WINDOW_BYTES: Final = 1 << 60
 _MEASUREMENT_S: Final = 1.0
 _OVERDRAFT_DIVISOR: Final = 16
 _OVERDRAFT_WAIT_S: Final = 1.0
@@ -38,16 +40,28 @@ pages, and can stay just below its quota for long."""
 class QuotaTracker:
     """One member's accounting of the space near its quota."""
 
-    def __init__(self, core: MemberCore, raise_alarm: Callable[[AlarmType], None]) -> None:
-        self._core = core
-        core.proposals.window_bytes = self._window_bytes
-        self._raise_alarm = raise_alarm
+    def __init__(
+        self,
+        initial: StateMachine,
+        machine: Callable[[], StateMachine],
+        raft: RaftNode,
+        jobs: ReadJobs,
+        clock: Callable[[], float],
+    ) -> None:
+        """`machine` returns the current state machine, which a snapshot replaces."""
+        self._machine = machine
+        self._raft = raft
+        self._jobs = jobs
+        self._clock = clock
+        self._subscribers: list[Callable[[], None]] = []
+        self.is_exceeded = False
+        """Whether the store is above its quota, which compaction by size may still correct."""
         self._may_raise_alarm = True
         """A full queue rejects the alarm too, so it is attempted only once per tick."""
-        self._reserve_bytes = reserve_bytes(core.machine.config.quota_bytes)
+        self._reserve_bytes = reserve_bytes(initial.config.quota_bytes)
         self._overshoot_bytes = 0
         """How far the store exceeded its quota when the alarm took effect."""
-        self._filling = not core.machine.over_quota(0)
+        self._filling = not initial.over_quota(0)
         """Whether no alarm has taken effect since the store was last below its quota. Neither a
         restart nor clearing the alarm may extend the reserve."""
         self._reserved_bytes = 0
@@ -64,66 +78,73 @@ class QuotaTracker:
         self.space_needed = asyncio.Event()
         """Set when a write finds the store full, and cleared by compaction by size."""
 
+    def subscribe_to_full(self, callback: Callable[[], None]) -> None:
+        """Calls `callback` whenever the NOSPACE alarm is due."""
+        self._subscribers.append(callback)
+
+    def _raise_alarm(self) -> None:
+        for callback in self._subscribers:
+            callback()
+
     def measured(self, live_bytes: int) -> None:
         """Records a new lower bound on the live data, and raises the alarm if that is too much."""
-        core = self._core
-        self._live = live_bytes, core.machine.compact_revision, core.clock() + _MEASUREMENT_S
+        self._live = live_bytes, self._machine().compact_revision, self._clock() + _MEASUREMENT_S
         if self.is_full(0):
-            self._raise_alarm(NOSPACE)
+            self._raise_alarm()
 
     def is_full(self, cost_bytes: int) -> bool:
         """Returns whether a write of this cost must be rejected."""
-        machine = self._core.machine
+        machine = self._machine()
         is_over = machine.over_quota(cost_bytes)
         if cost_bytes and (is_over or (machine.alarms and self._has_alarm)):
             self.space_needed.set()
         if not (is_over and machine.config.quota_counts_use):
             return is_over
-        if self._core.proposals.is_overdrawn is None:
-            self._core.proposals.is_overdrawn = self._is_overdrawn
+        if not self.is_exceeded:
+            self.is_exceeded = True
             quota_bytes = machine.config.quota_bytes or DEFAULT_QUOTA_BYTES
             used_bytes = max(machine.used_bytes, quota_bytes)
             self._overdraft_bytes = used_bytes + quota_bytes // _OVERDRAFT_DIVISOR
         live_bytes, compacted, until = self._live
-        if compacted != machine.compact_revision or self._core.clock() > until:
+        if compacted != machine.compact_revision or self._clock() > until:
             live_bytes = 0
         return live_bytes + cost_bytes >= (machine.config.quota_bytes or DEFAULT_QUOTA_BYTES)
 
-    def _is_overdrawn(self, arrived_at: float) -> bool:
-        core = self._core
+    def is_overdrawn(self, arrived_at: float) -> bool:
+        """Returns whether a write that arrived at this time must wait for room."""
         return (
-            core.clock() < arrived_at + _OVERDRAFT_WAIT_S
-            and not (core.jobs.paused or self._has_alarm)
-            and core.machine.used_bytes > self._overdraft_bytes
+            self._clock() < arrived_at + _OVERDRAFT_WAIT_S
+            and not (self._jobs.paused or self._has_alarm)
+            and self._machine().used_bytes > self._overdraft_bytes
         )
 
     def has_room_for(self, cost_bytes: int) -> bool:
         """Returns whether this much new data fits, if necessary in place of the history."""
-        return not self._core.machine.over_quota(cost_bytes - self.history_bytes)
+        return not self._machine().over_quota(cost_bytes - self.history_bytes)
 
     @property
     def charged_bytes(self) -> int:
         """The part of the quota that this member cannot free by itself."""
-        machine = self._core.machine
+        machine = self._machine()
         return self.live_bytes if machine.config.quota_counts_use else machine.used_bytes
 
     @property
     def _has_alarm(self) -> bool:
-        return any(alarm == NOSPACE for _, alarm in self._core.machine.alarms)
+        return any(alarm == NOSPACE for _, alarm in self._machine().alarms)
 
     @property
     def _writers(self) -> int:
-        return max(len(self._core.raft.conf.voters), 1)
+        return max(len(self._raft.conf.voters), 1)
 
-    def _window_bytes(self) -> int:
+    def window_bytes(self) -> int:
         """Returns how much data this member may have in flight. Raises the alarm if it is due."""
-        left_bytes = self._core.machine.quota_left_bytes
+        left_bytes = self._machine().quota_left_bytes
         if left_bytes is None or self._has_alarm:
             return UNLIMITED_WINDOW_BYTES
         if left_bytes <= 0:
             if self._may_raise_alarm and self.is_full(0):
                 self._may_raise_alarm = False
-                self._raise_alarm(NOSPACE)
+                self._raise_alarm()
             return 0
         space_bytes = max(left_bytes, self._reserve_bytes // _MIN_SPACE_DIVISOR)
         return space_bytes // self._writers
@@ -131,10 +152,10 @@ class QuotaTracker:
     def update(self) -> None:
         """Measures the overshoot. Called on every tick, and before the reserve is used."""
         self._may_raise_alarm = True
-        left_bytes = self._core.machine.quota_left_bytes
+        left_bytes = self._machine().quota_left_bytes
         if left_bytes is None or left_bytes > 0:
             self._filling, self._overshoot_bytes = True, 0
-            self._core.proposals.is_overdrawn = None
+            self.is_exceeded = False
         elif self._filling:
             self._filling, self._overshoot_bytes = not self._has_alarm, -left_bytes
 
@@ -145,7 +166,7 @@ class QuotaTracker:
         self.update()
         available = self._overshoot_bytes + self._reserve_bytes * percent // 100
         needed = cost_bytes + self._reserved_bytes * self._writers
-        if self._core.machine.over_quota(needed - available):
+        if self._machine().over_quota(needed - available):
             raise NO_SPACE
         self._reserved_bytes += cost_bytes
         try:
