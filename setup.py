@@ -25,7 +25,7 @@ from setuptools.errors import CompileError
 
 COMPILED = {
     "raft": "*",
-    "kvstore/base": "bounded_cache memory protobuf_wire timestamps",
+    "kvstore/base": "bounded_cache faults memory protobuf_wire timestamps",
     "kvstore/store/storage": "fault_points",
     "kvstore/store/storage/lmdb": "txn checksummed commit_guard commit_pages page_checksums "
     "page_format branch_cache leaf_nodes bulk_scan pages",

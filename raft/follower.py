@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from raft.log import RaftLog
 from raft.messages import Append, AppendReply, CommitNotice, Heartbeat, HeartbeatReply
 from raft.state import State
-from raft.types import Entry
+from raft.types import Entry, new_tuple
 
 __all__ = ("acknowledge", "connect", "handle_append", "handle_commit_notice", "handle_heartbeat")
 
@@ -51,7 +51,8 @@ def connect(log: RaftLog, prev_index: int, prev_term: int, entries: Sequence[Ent
 
 def acknowledge(state: State, leader_id: int, index: int) -> None:
     """Acknowledges all entries up to `index` once they are durable."""
-    state.promise(AppendReply(state.id, leader_id, state.term, index, False, 0, 0), index)
+    reply = new_tuple(AppendReply, (state.id, leader_id, state.term, index, False, 0, 0))
+    state.promise(reply, index)
 
 
 def handle_commit_notice(state: State, message: CommitNotice) -> None:

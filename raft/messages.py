@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from raft.errors import WireError
 from raft.limits import WIRE_INTEGER_MAX
-from raft.types import ConfState, Entry, EntryKind, SnapshotMeta, new_entry
+from raft.types import ConfState, Entry, EntryKind, SnapshotMeta, new_entry, new_tuple
 
 __all__ = (
     "Append",
@@ -313,7 +313,6 @@ _KINDS: Final[dict[int, tuple[type[Any], _Readers]]] = {
     14: (TimeoutNow, _HEAD),
     15: (CommitNotice, (*_HEAD, _integer)),
 }
-_new: Final[Callable[[type[Any], list[Any]], Any]] = tuple.__new__
 _NUMBER_OF: Final = {cls: number for number, (cls, _) in _KINDS.items()}
 
 
@@ -342,7 +341,7 @@ def from_wire(sequence: object) -> Message:
         # Most fields are valid integers, so avoid a function call for those.
         if read is not _integer or type(value) is not int or not 0 <= value <= WIRE_INTEGER_MAX:
             values[position] = read(value)
-    message = _new(cls, values)
+    message = new_tuple(cls, values)
     if message.sender == 0 or message.to == 0:
         raise WireError(f"{cls.__name__} has no sender or no receiver")
     if cls is Append:

@@ -43,6 +43,7 @@ from raft.types import (
     Role,
     SnapshotMeta,
     UnloadedLog,
+    new_tuple,
 )
 
 __all__ = ("Config", "PeerProgress", "Persist", "RaftNode", "Ready")
@@ -282,7 +283,9 @@ class RaftNode:
         done, state.reads.done = state.reads.done, []
         targets, state.snapshot_targets = state.snapshot_targets, []
         self._soft = leader_id, role, term = self._soft_state()
-        return Ready(messages, persist, committed, done, targets, leader_id, role, term, fetches)
+        fields = messages, persist, committed, done, targets, leader_id, role, term, fetches
+        ready: Ready = new_tuple(Ready, fields)
+        return ready
 
     def take_messages(self) -> list[Message]:
         """Returns the messages queued so far, so that they can be sent before the next Ready."""
@@ -358,8 +361,9 @@ class RaftNode:
         must_sync = must_sync or bool(entries) or snapshot is not None
         if snapshot is None:
             state.write_begins()  # Installing a snapshot can take arbitrarily long.
-        self._outstanding = Persist(hard_state, entries, snapshot, dependent, must_sync)
-        return self._outstanding
+        persist: Persist = new_tuple(Persist, (hard_state, entries, snapshot, dependent, must_sync))
+        self._outstanding = persist
+        return persist
 
     def _can_begin_round(self) -> bool:
         return not self._state.reads.round_reads and reads.can_begin_round(self._state)

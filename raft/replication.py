@@ -23,7 +23,7 @@ from raft.quorum import committed_index
 from raft.reads import confirm
 from raft.state import State
 from raft.transfer import retire_when_known, send_timeout_now_if_caught_up
-from raft.types import Entry, EntryKind, Role
+from raft.types import Entry, EntryKind, Role, new_tuple
 
 __all__ = (
     "append_first_entry",
@@ -79,7 +79,7 @@ def _flush_peer(state: State, peer: int, progress: Progress) -> None:
         _send_append(state, peer, progress, with_entries=False)
     elif progress.sent_commit < (known := min(progress.match, log.commit)):
         progress.sent_commit = known
-        state.messages.append(CommitNotice(state.id, peer, state.term, known))
+        state.messages.append(new_tuple(CommitNotice, (state.id, peer, state.term, known)))
 
 
 def _send_append(state: State, peer: int, progress: Progress, *, with_entries: bool) -> bool:
@@ -106,9 +106,8 @@ def _send_append(state: State, peer: int, progress: Progress, *, with_entries: b
         progress.probe_sent = True
     progress.force_append = False
     progress.sent_commit = log.commit
-    state.messages.append(
-        Append(state.id, peer, state.term, prev_index, prev_term, log.commit, entries)
-    )
+    fields = state.id, peer, state.term, prev_index, prev_term, log.commit, entries
+    state.messages.append(new_tuple(Append, fields))
     return True
 
 

@@ -31,6 +31,7 @@ from raft.types import (
     ReadState,
     Role,
     SnapshotMeta,
+    new_tuple,
 )
 
 __all__ = ("LearnerSchedule", "ReadQueue", "State")
@@ -468,4 +469,5 @@ class State:
 
     def hard_state(self) -> HardState:
         """Returns the state that must be durable before `messages_after_persist` are sent."""
-        return HardState(self.term, self.vote, self.log.commit)
+        hard_state: HardState = new_tuple(HardState, (self.term, self.vote, self.log.commit))
+        return hard_state

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Callable, Iterable, Sequence
 from enum import IntEnum
 from functools import partial
-from typing import Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 __all__ = (
     "EMPTY_HARD_STATE",
@@ -27,6 +27,7 @@ __all__ = (
     "SnapshotMeta",
     "UnloadedLog",
     "new_entry",
+    "new_tuple",
 )
 
 NO_NODE: Final = 0
@@ -52,6 +53,11 @@ class Entry(NamedTuple):
 new_entry: Final = cast("Callable[[Iterable[object]], Entry]", partial(tuple.__new__, Entry))
 """Creates an entry from a sequence of fields. It avoids the Python-level constructor of
 `Entry(...)` and costs a third as much."""
+
+
+new_tuple: Final[Any] = tuple.__new__
+"""`new_tuple(Kind, fields)` creates any named tuple in the same way, on paths that every write
+takes."""
 
 
 class UnloadedLog(NamedTuple):

@@ -34,6 +34,7 @@ from kvstore.store.statemachine.limits import (
 )
 from kvstore.store.statemachine.tables import JOURNAL, revision_key
 from kvstore.store.storage.store import ReadTxn, WriteTxn
+from raft.types import new_tuple
 
 
 class ChangeCause(IntEnum):
@@ -106,7 +107,9 @@ class Journal:
     @property
     def extent(self) -> JournalExtent:
         """The journal's summary after this batch."""
-        return JournalExtent(self.clock_ms, self._age_ms, self._count, self._oldest_ms)
+        fields = self.clock_ms, self._age_ms, self._count, self._oldest_ms
+        extent: JournalExtent = new_tuple(JournalExtent, fields)
+        return extent
 
     def advance(self, time_ms: int) -> None:
         """Advances the clocks to a command's timestamp (0 for none) and prunes old records."""

@@ -54,6 +54,7 @@ from kvstore.store.statemachine.tables import (
 )
 from kvstore.store.statemachine.wire import pair, tombstone, tombstone_event
 from kvstore.store.storage.store import WriteTxn
+from raft.types import new_tuple
 
 ABSENT: Final = Version(revision_key(0, 0), 0, 0, 0)
 
@@ -233,10 +234,11 @@ class PendingState:
     def final_state(self) -> AppliedState:
         """Returns the state after the batch is committed."""
         state = self.state
-        return AppliedState(
+        fields = (
             self.revision,
             self.compact_revision,
-            *self.applied,
+            self.applied[0],
+            self.applied[1],
             state.cluster_version,
             state.members,
             state.removed,
@@ -246,6 +248,8 @@ class PendingState:
             state.auth,
             state.incarnation,
         )
+        after: AppliedState = new_tuple(AppliedState, fields)
+        return after
 
     # Leases
 

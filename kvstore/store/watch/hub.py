@@ -82,6 +82,8 @@ class WatchHub:
             too_large=self._end_too_large,
             memory=self.memory,
         )
+        self._is_replaying = False
+        """Whether the catch-up may have work. Every turn asks, and it rarely has any."""
         self._streams: dict[WatchStream, None] = {}
         self._notified: dict[Watcher, None] = {}
         self.watchers = 0
@@ -137,7 +139,11 @@ class WatchHub:
         events.
         """
         try:
-            return self._catchup.pump()
+            if not self._is_replaying:
+                return False
+            has_more = self._catchup.pump()
+            self._is_replaying = has_more or len(self._catchup) > 0
+            return has_more
         finally:
             self.ring()
 
@@ -222,6 +228,7 @@ class WatchHub:
 
     def put_behind(self, watchers: Iterable[Watcher], is_deferred: bool = False) -> None:
         """Queues watchers for the catch-up, such as those whose stream has capacity again."""
+        self._is_replaying = True
         idle = not len(self._catchup)
         for watcher in watchers:
             self._catchup.admit(watcher, is_deferred)

@@ -53,7 +53,7 @@ class LogIndex:
             if (
                 replaces
                 or not marks
-                or marks[-1].path != mark.path
+                or (marks[-1].path is not mark.path and marks[-1].path != mark.path)
                 or mark.at - marks[-1].at >= MARK_BYTES
             ):
                 marks.append(mark)

@@ -43,7 +43,7 @@ from kvstore.store.storage.wal.segments import segments_of
 from kvstore.store.storage.wal.witness import TERMS_RESERVED, Witness, read_witness
 from kvstore.store.storage.wal.writer import SegmentWriter
 from raft.terms import Terms
-from raft.types import EMPTY_HARD_STATE, Entry, HardState, UnloadedLog
+from raft.types import EMPTY_HARD_STATE, Entry, HardState, UnloadedLog, new_tuple
 
 __all__ = ("RecoveredLog", "SizeMarks", "Wal", "WalBatch", "WalIdentity", "log_exists")
 
@@ -283,7 +283,9 @@ class Wal:
                 self._marks.add(first, len(record))
             self._last = (last, entries[-1].term)
         self._chain = chain
-        return WalBatch(b"".join(records), previous, chain, positions, self._last, self._hard_state)
+        fields = b"".join(records), previous, chain, positions, self._last, self._hard_state
+        batch: WalBatch = new_tuple(WalBatch, fields)
+        return batch
 
     def _split(self, entries: Sequence[Entry]) -> list[tuple[Sequence[Entry], bytes]]:
         """Splits entries into groups of one record each, and serializes them.

@@ -35,6 +35,7 @@ from kvstore.store.storage.wal.witness import (
     encode_witness,
     read_witness,
 )
+from raft.types import new_tuple
 
 _ZERO_CHUNK: Final = bytes(1024**2)
 
@@ -129,7 +130,9 @@ class SegmentWriter:
         """Returns the mark for the record at offset `at` within the last batch's records."""
         assert self._file is not None
         end = self.position - padded(HEAD.size + records_bytes) + HEAD.size + records_bytes
-        return RecordMark(first, self._file.path, self._seed, end - records_bytes + at, end, chain)
+        fields = first, self._file.path, self._seed, end - records_bytes + at, end, chain
+        mark: RecordMark = new_tuple(RecordMark, fields)
+        return mark
 
     @property
     def oldest(self) -> Path:
