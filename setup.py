@@ -42,6 +42,7 @@ COMPILED = {
     "kvstore/store/watch": "events hub index",
     "kvstore/store/member": "results applier loop core peer_rpc callbacks stages worker "
     "log_memory observers",
+    "kvstore/store/member/indexes": "indexer key_indexer key_source",
     "kvstore/store/member/reads": "read_rounds read_jobs",
     "kvstore/store/member/replication": "deferred_sender",
     "kvstore/store/member/writes": "proposals",
@@ -66,8 +67,8 @@ COMPILED = {
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
     "kvstore/extensions/consul/model": "instance_data keys services",
     "kvstore/model": "foreign_names instances names registration times",
-    "kvstore/registry": "catalog catalog_entries changes lifecycle lookups response_cache "
-    "selection service write_path",
+    "kvstore/registry": "catalog catalog_content catalog_entries catalog_indexer catalog_source "
+    "changes lifecycle lookups response_cache selection service write_path",
     "kvstore/registry/health": "expiry self_preservation heartbeats held_instances liveness",
     "kvstore/registry/watch": "events feeds feed_memory",
     "kvstore/extensions/mesh/quotas": "ledger local_allowance",

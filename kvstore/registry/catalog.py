@@ -5,67 +5,70 @@ Invariants:
 1. A change is in the catalog before this member responds to the client that requested it.
 2. An instance's JSON is held as stored and parsed on first use. An invalid value is retained with
    its error, which is reported but affects nothing else.
-3. A service's revision advances, and its subscribers are notified, only when its instances change.
-   Rewriting the same value, or changing another service, has no effect.
+3. A service's indexes are notified only when its instances change. Rewriting the same value, or
+   changing another service, has no effect. Only a gap also advances the service's revision.
 4. Reads are served from local state, with or without a leader.
 5. The tables that extensions declare (see `catalog_tables`) are at the same revision as the
-   instances whenever a subscriber is notified.
+   instances whenever an index is notified.
 
-If a commit changes too much of it, or a snapshot replaces the state, the catalog is reloaded in
-time slices. Meanwhile the old content is served and newly applied changes are buffered. If those
-are too many as well, the reload reads them from the history instead of starting again.
+The catalog is an index of keys, and the source of the indexes of instances. While its own indexer
+is behind, it applies changes to a staged copy and serves the old content, so no reader sees a part
+of a revision. The copy then replaces the content, which is a gap for the indexes of instances.
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
-import logging
-from bisect import bisect_left, insort
-from collections.abc import Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from kvstore.base.extension import declared
-from kvstore.base.parsing.go_values import json_object
-from kvstore.errors import STOPPED, EtcdError
 from kvstore.model import names
 from kvstore.model.fields import service_name
-from kvstore.model.instances import Instance, Reason, ValidationError
+from kvstore.model.instances import Instance, Reason
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
-from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
+from kvstore.registry.catalog_content import CatalogContent
 from kvstore.registry.catalog_entries import (
     CatalogEntry,
     Delta,
-    DeltaCallback,
     SelfPreservationRecord,
     Service,
-    Subscription,
+    new_delta,
     recorded_reason,
 )
-from kvstore.registry.catalog_tables import KeyTable, TableCallback, TableSpec
+from kvstore.registry.catalog_indexer import CatalogIndexer, Run, run_on_loop
+from kvstore.registry.catalog_source import CatalogSource
+from kvstore.registry.catalog_tables import KeyTable, TableSpec
 from kvstore.registry.health.self_preservation import SelfPreservationSettings
-from kvstore.registry.limits import REBUILD_RETRY_S, REBUILD_SLICE_INSTANCES
 from kvstore.registry.response_cache import ANY_SERVICE, ANY_UNREPORTED, ResponseCache
 from kvstore.registry.vacant_services import VacantServices
-from kvstore.store.statemachine import DELETE, Change, Job, StateView
-from kvstore.store.statemachine.limits import OBSERVED_CHANGES_MAX, SLICE_BYTES
+from kvstore.store.member.indexes.indexer import do_nothing
+from kvstore.store.member.indexes.key_change import KeyChange, StoredKey, decode_change
+from kvstore.store.statemachine import Change, StateView
 
 if TYPE_CHECKING:
     from kvstore.store.member.member import Member
 
-__all__ = ("Catalog", "CatalogEntry", "Delta", "SelfPreservationRecord", "Service", "Subscription")
+__all__ = ("Catalog", "CatalogEntry", "Delta", "SelfPreservationRecord", "Service")
 
-_LOG = logging.getLogger(__name__)
-_ROOT: Final = b"/kvstore/"
 _PREFIXES: Final = (
     *(names.SERVICES_PREFIX, names.SETTINGS_PREFIX, names.SELF_PRESERVATION_PREFIX),
     names.CHECKERS_PREFIX,
     names.NAMESPACES_PREFIX,
 )
-_ROOT_END: Final = b"/kvstore0"
 _NO_TABLE: Final = KeyTable(TableSpec(b""))
+
+
+class _Staged:
+    """The content that the catalog builds while it is behind, and how it differs from the served
+    one."""
+
+    def __init__(self, content: CatalogContent) -> None:
+        self.content = content
+        self.deltas: list[Delta] = []
+        self.tables: dict[bytes, list[KeyChange]] = {}
 
 
 class Catalog:
@@ -74,17 +77,19 @@ class Catalog:
     def __init__(self, member: Member) -> None:
         self._member = member
         self._specs: list[TableSpec] = [spec for each in declared("tables") for spec in each]
-        self._prefixes = (*_PREFIXES, *(spec.prefix for spec in self._specs))
-        self._content = _Content(self._specs)
-        self._loading = False
-        self._reload_pending = False
-        self._buffer: list[Change] = []
+        self._content = CatalogContent(self._specs)
+        self._staged: _Staged | None = None
         self._expected: dict[InstanceName, tuple[bytes, Instance]] = {}
         self._ready = asyncio.Event()
-        self._in_sync = asyncio.Event()
-        self._global_subscriptions: dict[Subscription, None] = {}
-        self._table_callbacks: list[tuple[TableSpec, TableCallback]] = []
-        self._by_service: dict[ServiceName, dict[Subscription, None]] = {}
+        self._source = CatalogSource()
+        self._indexer = member.kv.follow_encoded(
+            "catalog",
+            (*_PREFIXES, *(spec.prefix for spec in self._specs)),
+            self.changed,
+            held_keys=self._held_keys,
+            excluded=tuple(spec.excluded for spec in self._specs if spec.excluded),
+            on_ready=self._caught_up,
+        )
         self.responses: Final = ResponseCache()
         """Cached responses of the read APIs. A change invalidates them as it is applied."""
         self.vacant: Final = VacantServices(member, self)
@@ -106,20 +111,19 @@ class Catalog:
             await self._ready.wait()
 
     async def wait_in_sync(self) -> None:
-        """Waits until the catalog reflects this member's applied state and no reload is in
-        progress."""
-        if not self._in_sync.is_set():
-            await self._in_sync.wait()
+        """Waits until the catalog reflects this member's applied state."""
+        if not self._indexer.ready:
+            await self._indexer.wait_ready()
 
     async def catch_up(self) -> None:
         """Waits until the catalog reflects every change committed before this call."""
         await self._member.linearize()
-        await self._in_sync.wait()
+        await self.wait_in_sync()
 
     @property
     def revision(self) -> int:
         """The store revision that the content reflects."""
-        return max(self._content.revision, 0 if self._loading else self._member.revision)
+        return self._member.revision if self._indexer.ready else self._indexer.revision
 
     @property
     def services(self) -> Mapping[ServiceName, Service]:
@@ -213,8 +217,8 @@ class Catalog:
         return self._content.checkers
 
     def table(self, prefix: bytes) -> KeyTable:
-        """Returns the table of a prefix, which is empty if no extension declares it. A reload
-        replaces the object."""
+        """Returns the table of a prefix, which is empty if no extension declares it. A gap can
+        replace the object."""
         return self._content.tables.get(prefix, _NO_TABLE)
 
     @property
@@ -222,57 +226,77 @@ class Catalog:
         """Invalid keys under the registry's prefixes, with their errors."""
         return self._content.invalid_keys
 
-    # ---- subscriptions -------------------------------------------------------------------
+    # ---- indexes -------------------------------------------------------------------------
 
-    def subscribe(
-        self, callback: DeltaCallback, service: ServiceName | None = None
-    ) -> Subscription:
-        """Subscribes `callback` to the changes of one service, or of all services."""
-        if service is None:
-            return Subscription(callback, self._global_subscriptions)
-        subscriptions = self._by_service.setdefault(service, {})
-        return Subscription(callback, subscriptions, partial(self._by_service.pop, service))
+    def follow(
+        self,
+        name: str,
+        apply: Callable[[Sequence[Delta]], None],
+        *,
+        service: ServiceName | None = None,
+        events_only: bool = False,
+        deferred: bool = False,
+        on_gap: Callable[[], None] = do_nothing,
+        on_ready: Callable[[], None] = do_nothing,
+        run: Run = run_on_loop,
+    ) -> CatalogIndexer[Delta]:
+        """Returns the indexer of an index of all instances, or of one service's. The caller must
+        start it. See `kvstore.store.member.indexes.indexer` for its guarantees.
 
-    def subscribe_table(self, prefix: bytes, callback: TableCallback) -> None:
-        """Subscribes `callback` to the changes of a declared table."""
-        self._table_callbacks.append((self._content.tables[prefix].spec, callback))
+        A slow index is `deferred`: it receives one change at a time, in the next event loop
+        iteration, and its readers wait until the indexer is ready. `run` schedules the time slices.
+        """
+        return CatalogIndexer(
+            self._member.kv.indexers,
+            self._source,
+            name,
+            service,
+            apply,
+            existing=None if events_only else partial(self._existing_instances, service),
+            on_gap=on_gap,
+            on_ready=on_ready,
+            deferred=deferred,
+            run=run,
+        )
 
-    def unsubscribe_table(self, prefix: bytes, callback: TableCallback) -> None:
-        """Undoes `subscribe_table`."""
-        self._table_callbacks.remove((self._content.tables[prefix].spec, callback))
+    def follow_table(
+        self,
+        name: str,
+        prefix: bytes,
+        apply: Callable[[Sequence[KeyChange]], None],
+        *,
+        deferred: bool = False,
+        on_gap: Callable[[], None] = do_nothing,
+    ) -> CatalogIndexer[KeyChange]:
+        """Like `follow`, for an index of a declared table."""
+        assert prefix in self._content.tables, f"no extension declares the table {prefix!r}"
+        return CatalogIndexer(
+            self._member.kv.indexers,
+            self._source,
+            name,
+            prefix,
+            apply,
+            existing=partial(self._existing_keys, prefix),
+            on_gap=on_gap,
+            on_ready=do_nothing,
+            deferred=deferred,
+            run=run_on_loop,
+        )
 
-    def _notify(self, deltas: list[Delta]) -> None:
-        for subscription in list(self._global_subscriptions):
-            subscription.callback(deltas)
-        if not self._by_service:
-            return
-        by_service: dict[ServiceName, list[Delta]] = {}
-        for delta in deltas:
-            service = delta.name.of
-            if service in self._by_service:
-                by_service.setdefault(service, []).append(delta)
-        for service, service_deltas in by_service.items():
-            self._notify_service(service, service_deltas)
+    def subscribe_table(self, prefix: bytes, callback: Callable[[list[bytes]], None]) -> None:
+        """Passes the changed keys of a table to the quota service."""
+        self.follow_table(
+            "gateway preload", prefix, lambda changes: callback([each.key for each in changes])
+        ).start()
 
-    def _notify_service(self, service: ServiceName, deltas: list[Delta] | None) -> None:
-        for subscription in list(self._by_service.get(service, ())):
-            subscription.callback(deltas)
+    def _existing_instances(self, name: ServiceName | None) -> Iterator[Delta]:
+        entries: list[CatalogEntry] = []
+        for each in self.services if name is None else (name,):
+            entries += self.entries(each)
+        return _as_deltas(entries)
 
-    def _notify_reload(self) -> None:
-        self.responses.clear()
-        for _, callback in self._table_callbacks:
-            callback(None)
-        for subscription in list(self._global_subscriptions):
-            subscription.callback(None)
-        for service in list(self._by_service):
-            self._notify_service(service, None)
-
-    def _notify_tables(self, changes: Sequence[Change]) -> None:
-        others = [each for each in changes if not each.key.startswith(names.SERVICES_PREFIX)]
-        for spec, callback in self._table_callbacks:
-            revisions = {each.key: each.revision for each in others if spec.holds(each.key)}
-            if revisions:
-                callback(revisions)
+    def _existing_keys(self, prefix: bytes) -> Iterator[KeyChange]:
+        return _as_changes(dict(self.table(prefix).by_key))
 
     # ---- member hooks --------------------------------------------------------------------
 
@@ -285,33 +309,28 @@ class Catalog:
         """Undoes `expect` after the write has succeeded or failed."""
         self._expected.pop(name, None)
 
-    def changed(self, changes: Sequence[Change] | None) -> None:
-        """Processes applied changes (see `interfaces.Overlay`)."""
-        ours = [
-            change
-            for change in changes or ()
-            if change.key.startswith(_ROOT) and change.key.startswith(self._prefixes)
-        ]
-        if changes is None or len(ours) > OBSERVED_CHANGES_MAX:
-            self.load()
-            return
-        if changes and not self._loading:
-            # Track the revision, so that it stays correct if this content is served during a
-            # reload.
-            self._content.revision = max(self._content.revision, changes[-1].revision)
-        if self._loading:
-            self._buffer += ours
-        elif ours:
-            self._apply(ours)
+    def load(self) -> None:
+        """Starts following the store."""
+        self._indexer.start()
 
     def members_changed(self) -> None:
-        """Marks the catalog ready if this member has just joined (see `interfaces.Overlay`)."""
-        if not self._ready.is_set() and self._in_sync.is_set() and self._member.cluster.joined:
+        """Marks the catalog ready if this member has just joined (see `observers.Overlay`)."""
+        if not self._ready.is_set() and self._indexer.ready and self._member.cluster.joined:
             self._ready.set()
-            self._notify_reload()
+            self._source.open()
+
+    # ---- following the store -------------------------------------------------------------
+
+    def changed(self, changes: Sequence[Change]) -> None:
+        """Applies the changes that the catalog's indexer delivers."""
+        if self._indexer.ready:
+            self._apply(changes)
+        else:
+            self._stage(changes)
 
     def _apply(self, changes: Sequence[Change]) -> None:
         deltas: list[Delta] = []
+        tables: dict[bytes, list[KeyChange]] = {}
         view: StateView | None = None
         try:
             for change in changes:
@@ -324,6 +343,7 @@ class Catalog:
                 if self.responses.size:
                     self._invalidate(change.key, delta)
                 if delta is None:
+                    self._add_to_tables(tables, change)
                     continue
                 deltas.append(delta)
                 if self._expected and delta.after is not None:
@@ -331,10 +351,13 @@ class Catalog:
         finally:
             if view is not None:
                 view.close()
-        if len(deltas) < len(changes):
-            self._notify_tables(changes)
-        if deltas:
-            self._notify(deltas)
+        self._source.publish(deltas, tables)
+
+    def _add_to_tables(self, tables: dict[bytes, list[KeyChange]], change: Change) -> None:
+        """Adds a change to the list of each table that holds its key."""
+        for spec in self._specs:
+            if spec.holds(change.key):
+                tables.setdefault(spec.prefix, []).append(decode_change(change))
 
     def _invalidate(self, key: bytes, delta: Delta | None) -> None:
         """Removes the cached responses that depend on a key."""
@@ -350,189 +373,43 @@ class Catalog:
         if expected is not None and expected[0] == entry.value:
             entry.set_instance(expected[1])
 
-    # ---- reloading -----------------------------------------------------------------------
+    def _held_keys(self) -> Iterator[bytes]:
+        content = self._content if self._staged is None else self._staged.content
+        return content.keys()
 
-    def load(self, outdated: _Content | None = None) -> None:
-        """Starts a reload, or continues the one that read `outdated`. The current content is
-        served until it completes."""
-        self._buffer.clear()
-        if self._loading:
-            self._reload_pending = True
-            return
-        self._loading = True
-        self._in_sync.clear()
-        self._reload_pending = False
-        self._member.kv.read(partial(self._read, outdated), self._loaded, linearizable=False)
+    def _stage(self, changes: Sequence[Change]) -> None:
+        staged = self._staged = self._staged or _Staged(self._content.copy())
+        for change in changes:
+            delta = staged.content.take(change, None)
+            if not self._source.is_open:
+                continue  # The indexes will load the result.
+            if delta is None:
+                self._add_to_tables(staged.tables, change)
+            else:
+                staged.deltas.append(delta)
 
-    def _read(self, content: _Content | None, view: StateView) -> Job[_Content]:
-        """Updates `content` from the history, or builds new content if that is impossible."""
-        if content is None or content.revision < view.compact_revision:
-            return (yield from _read_everything(self._specs, view))
-        size_bytes = 0
-        for count, change in enumerate(view.changes(content.revision + 1, view.revision + 1), 1):
-            if change.key.startswith(self._prefixes):
-                content.take(change, None)
-            size_bytes += len(change.kv)
-            if count % REBUILD_SLICE_INSTANCES == 0 or size_bytes >= SLICE_BYTES:
-                size_bytes = 0
-                yield
-        content.revision = view.revision
-        return content
-
-    def _loaded(self, content: _Content | None, error: EtcdError | None) -> None:
-        if error == STOPPED:
-            return
-        if content is None or self._reload_pending:
-            if error is not None:
-                _LOG.info("cannot load the service catalog: %s; retrying", error)
-            asyncio.get_running_loop().call_later(REBUILD_RETRY_S, self._retry, content)
-            return
-        self._loading = False
-        self._content = content
-        buffer, self._buffer = self._buffer, []
-        for change in buffer:
-            if change.revision > content.revision:
-                # The reason is irrelevant, because all subscribers reload after this.
-                self._content.take(change, None)
-        content.revision = max(content.revision, self._member.revision)
-        self._in_sync.set()
-        if self._member.cluster.joined:
-            self._ready.set()
-        self._notify_reload()
-
-    def _retry(self, outdated: _Content | None) -> None:
-        self._loading = False
-        if not self._member.stopped:
-            self.load(outdated)
+    def _caught_up(self) -> None:
+        staged, self._staged = self._staged or _Staged(self._content), None
+        staged.content.succeed(self._content, self._member.revision)
+        self._content = staged.content
+        self.responses.clear()
+        if self._source.is_open:
+            self._source.close_gap(staged.deltas, staged.tables)
+        else:
+            self.members_changed()
 
 
 _DEFAULTS = SelfPreservationSettings()
 
 
-class _Content:
-    """The catalog's tables."""
+def _as_deltas(entries: list[CatalogEntry]) -> Iterator[Delta]:
+    for entry in entries:
+        yield new_delta((entry.revision, None, entry, None))
 
-    def __init__(self, specs: list[TableSpec]) -> None:
-        self.revision = 0
-        """The revision that the tables reflect."""
-        self.floor = 0
-        """No service without instances has changed after this revision."""
-        self.services: dict[ServiceName, Service] = {}
-        self.size_bytes = 0
-        """The total size of the instances' values."""
-        self.by_namespace: dict[str, list[ServiceName]] = {}
-        self.count = 0
-        self.by_lease: dict[int, CatalogEntry] = {}
-        """Entries by lease. If several keys share a lease, the most recently written one."""
-        self.namespaces: set[str] = set()
-        self.settings: dict[ServiceName, SelfPreservationSettings] = {}
-        self.self_preservation: dict[ServiceName, SelfPreservationRecord] = {}
-        self.checkers: frozenset[int] = frozenset()
-        self.tables: dict[bytes, KeyTable] = {spec.prefix: KeyTable(spec) for spec in specs}
-        self.invalid_keys: dict[bytes, str] = {}
 
-    def take(self, change: Change, recorded: Reason | None) -> Delta | None:
-        """Applies a change and returns the resulting instance delta, if any."""
-        deleted = change.kind == DELETE
-        kv = None if deleted else KeyValue.FromString(change.kv)
-        return self.put(change.key, kv, change.revision, recorded)
-
-    def put(
-        self, key: bytes, kv: Any, revision: int, recorded: Reason | None = None
-    ) -> Delta | None:
-        """Applies a key's current state. `kv` is None if the key was deleted."""
-        if self.invalid_keys:
-            self.invalid_keys.pop(key, None)
-        try:
-            if key.startswith(names.SERVICES_PREFIX):
-                return self._instance(names.split_key(key), kv, revision, recorded)
-            if key.startswith(names.SETTINGS_PREFIX):
-                self._settings(names.service_of_key(key, names.SETTINGS_PREFIX), kv)
-            elif key.startswith(names.SELF_PRESERVATION_PREFIX):
-                self._put_self_preservation(
-                    names.service_of_key(key, names.SELF_PRESERVATION_PREFIX), kv
-                )
-            elif key.startswith(names.NAMESPACES_PREFIX):
-                self._namespace(names.namespace_of_key(key), kv)
-            elif key.startswith(names.CHECKERS_PREFIX):
-                self._checker(key, kv)
-            else:
-                for table in self.tables.values():
-                    if table.spec.holds(key):
-                        table.put(key, kv, revision)
-        except ValidationError as error:
-            if kv is not None:
-                self.invalid_keys[key] = str(error)
-        return None
-
-    def _instance(
-        self, name: InstanceName, kv: Any, revision: int, recorded: Reason | None
-    ) -> Delta | None:
-        of = name.of
-        service = self.services.get(of)
-        if service is None:
-            if kv is None:
-                return None
-            service = self.services[of] = Service(of, self.floor)
-            insort(self.by_namespace.setdefault(of.namespace, []), of)
-        service.summary = None
-        before = service.entries.get(name.id)
-        if kv is None:
-            if before is None:
-                return None
-            del service.entries[name.id]
-            self.count -= 1
-            after = None
-        else:
-            value: bytes = kv.value
-            if before is not None and (before.value, before.lease) == (value, kv.lease):
-                before.revision = revision
-                before.encoded = None
-                return None
-            after = CatalogEntry(name, value, revision, kv.lease, kv.create_revision)
-            service.entries[name.id] = after
-            self.count += before is None
-        growth = (len(after.value) if after else 0) - (len(before.value) if before else 0)
-        service.size_bytes += growth
-        self.size_bytes += growth
-        self._index(before, after)
-        service.revision = max(service.revision, revision)
-        if not service.entries:
-            listed = self.by_namespace[of.namespace]
-            del self.services[of], listed[bisect_left(listed, of)]
-            if not listed:
-                del self.by_namespace[of.namespace]
-            self.floor = max(self.floor, revision)
-        return Delta(revision, before, after, recorded)
-
-    def _index(self, before: CatalogEntry | None, after: CatalogEntry | None) -> None:
-        if before is not None and self.by_lease.get(before.lease) is before:
-            del self.by_lease[before.lease]
-        if after is not None and after.lease:
-            self.by_lease[after.lease] = after
-
-    def _settings(self, service: ServiceName, kv: Any) -> None:
-        self.settings.pop(service, None)
-        if kv is not None:
-            try:
-                self.settings[service] = SelfPreservationSettings.of_json(json.loads(kv.value))
-            except (ValueError, RecursionError) as error:
-                raise ValidationError(f"invalid settings for {service}: {error}") from error
-
-    def _put_self_preservation(self, service: ServiceName, kv: Any) -> None:
-        if kv is None:
-            self.self_preservation.pop(service, None)
-            return
-        self.self_preservation[service] = SelfPreservationRecord(
-            kv.mod_revision, json_object(kv.value)
-        )
-
-    def _checker(self, key: bytes, kv: Any) -> None:
-        member = names.checker_of_key(key)
-        self.checkers = self.checkers - {member} if kv is None else self.checkers | {member}
-
-    def _namespace(self, namespace: str, kv: Any) -> None:
-        (self.namespaces.discard if kv is None else self.namespaces.add)(namespace)
+def _as_changes(keys: dict[bytes, StoredKey]) -> Iterator[KeyChange]:
+    for key, stored in keys.items():
+        yield KeyChange(key, stored.revision, stored)
 
 
 def _service_of(key: bytes) -> ServiceName | None:
@@ -542,26 +419,3 @@ def _service_of(key: bytes) -> ServiceName | None:
             namespace, _, rest = key[len(prefix) :].decode("utf-8", "replace").partition("/")
             return ServiceName(namespace, rest.partition("/")[0])
     return None
-
-
-def _read_everything(specs: list[TableSpec], view: StateView) -> Job[_Content]:
-    """Builds the content from a store view."""
-    content = _Content(specs)
-    content.revision = content.floor = view.revision
-    start = _ROOT
-    while True:
-        request = RangeRequest(key=start, range_end=_ROOT_END, limit=REBUILD_SLICE_INSTANCES)
-        response = yield from view.range(request)
-        page = RangeResponse.FromString(response.body)
-        for kv in page.kvs:
-            content.put(kv.key, kv, kv.mod_revision)
-        if not page.more:
-            for table in content.tables.values():
-                table.revision = view.revision
-            return content
-        start = page.kvs[-1].key + b"\0"
-        for table in content.tables.values():
-            excluded = table.spec.excluded
-            if excluded and start.startswith(excluded):
-                start = excluded[:-1] + b"0"
-        yield

@@ -1,4 +1,4 @@
-"""Catalog entries, deltas and subscriptions.
+"""Catalog entries and deltas.
 
 Most instances of a service differ only in ID, address, lease and two timestamps. The registry
 writes fields in a fixed order, so without those five, similar instances have identical bytes.
@@ -9,8 +9,9 @@ result.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple, cast
 
 from kvstore.model.instances import REGISTERED, Instance, Reason, ValidationError, decode, encode
 from kvstore.model.names import InstanceName, ServiceName
@@ -163,6 +164,12 @@ class Service:
         self.summary: Any = None
         """The row that `lookups.summarize` has cached since the last write."""
 
+    def copy(self) -> Service:
+        """Returns a copy that shares the entries."""
+        copy = Service(self.name, self.revision)
+        copy.entries, copy.size_bytes = dict(self.entries), self.size_bytes
+        return copy
+
     def instances(self) -> Iterator[Instance]:
         """Yields the valid instances."""
         for entry in self.entries.values():
@@ -225,6 +232,10 @@ class Delta(NamedTuple):
         return "updated" if event in FINAL_EVENTS else event
 
 
+new_delta: Final = cast("Callable[[Iterable[object]], Delta]", partial(tuple.__new__, Delta))
+"""A fast constructor that takes a sequence of all fields."""
+
+
 def _is_valid(entry: CatalogEntry | None) -> bool:
     return entry is not None and entry.instance is not None
 
@@ -238,36 +249,3 @@ def recorded_reason(record: JournalRecord | None) -> Reason | None:
         return None
     reason = reason_of(record)
     return reason if reason.code else None
-
-
-DeltaCallback = Callable[[Sequence[Delta] | None], None]
-"""Callback that receives the changes of one applied batch, in order. None means that anything may
-have changed and the subscriber must reload.
-
-It runs on the event loop while entries are being applied, so it must only record the changes or
-schedule work.
-"""
-
-
-class Subscription:
-    """A subscription to catalog changes, active until `close`."""
-
-    def __init__(
-        self,
-        callback: DeltaCallback,
-        subscriptions: dict[Subscription, None],
-        on_empty: Callable[[], object] = lambda: None,
-    ) -> None:
-        """Adds itself to `subscriptions`. `on_empty` is called when the last of them closes."""
-        subscriptions[self] = None
-        self.callback = callback
-        self._subscriptions = subscriptions
-        self._on_empty = on_empty
-
-    def close(self) -> None:
-        """Unsubscribes. Idempotent."""
-        self.callback = lambda _deltas: None  # breaks the reference cycle with the subscriber
-        if self in self._subscriptions:
-            del self._subscriptions[self]
-            if not self._subscriptions:
-                self._on_empty()

@@ -1,20 +1,18 @@
 """In-memory copies of key prefixes, which extensions declare and the catalog keeps current.
 
-A table changes in the same apply step as the instances, and is reloaded with them. Its values stay
+A table changes in the same apply step as the instances, even after a gap. Its values stay
 unparsed, so a corrupt one cannot affect the registry.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Mapping
+from collections.abc import Callable, Hashable
 from itertools import count
 from typing import Any, NamedTuple
 
-_VERSIONS = count()
+from kvstore.store.member.indexes.key_change import StoredKey
 
-TableCallback = Callable[[Mapping[bytes, int] | None], None]
-"""Receives the revision of each changed key, or None if any key may have changed. It runs in the
-apply step, so it must only schedule work that takes long."""
+_VERSIONS = count()
 
 
 class TableSpec(NamedTuple):
@@ -32,19 +30,6 @@ class TableSpec(NamedTuple):
         return key.startswith(self.prefix) and not (self.excluded and key.startswith(self.excluded))
 
 
-class StoredKey(NamedTuple):
-    """The current state of a key."""
-
-    value: bytes
-    created: int
-    """The key's create revision."""
-    revision: int
-    """The key's mod revision."""
-    version: int = 1
-    """The number of writes since the key was created."""
-    lease: int = 0
-
-
 class KeyTable:
     """The keys of one `TableSpec`."""
 
@@ -56,7 +41,14 @@ class KeyTable:
         self.revision = 0
         """No key has been changed or deleted after this revision."""
         self.version = next(_VERSIONS)
-        """Changes whenever a key does. It never repeats, even after a reload."""
+        """Changes whenever a key does. It never repeats."""
+
+    def copy(self) -> KeyTable:
+        """Returns a copy that can be changed independently."""
+        copy = KeyTable(self.spec)
+        copy.by_key, copy.by_name = dict(self.by_key), dict(self.by_name)
+        copy.revision, copy.version = self.revision, self.version
+        return copy
 
     def put(self, key: bytes, kv: Any, revision: int) -> None:
         """Applies a key's current state. `kv` is None if it was deleted. Raises

@@ -8,9 +8,8 @@ from kvstore.registry.catalog_entries import (
     CatalogEntry,
     Delta,
     SelfPreservationRecord,
-    Subscription,
 )
-from kvstore.registry.catalog_tables import StoredKey, TableSpec
+from kvstore.registry.catalog_tables import TableSpec
 from kvstore.registry.changes import IF_TERM, InstanceUpdate, WriteBatcher
 from kvstore.registry.errors import CONTENDED, NO_CHECKERS, TERM_ENDED, no_instance, not_written
 from kvstore.registry.explanations import ExplainContext, Explanation, explain
@@ -31,6 +30,7 @@ from kvstore.registry.selection import EVERYTHING, HEALTHY, Selection
 from kvstore.registry.service import RegistryService, address_and_ports
 from kvstore.registry.watch.subscribers import AckTracker
 from kvstore.registry.write_path import ConflictError, WritePath
+from kvstore.store.member.indexes.key_change import StoredKey
 
 __all__ = (
     "ANY_SERVICE",
@@ -59,7 +59,6 @@ __all__ = (
     "Selection",
     "SelfPreservationRecord",
     "StoredKey",
-    "Subscription",
     "TERM_ENDED",
     "TableSpec",
     "WRITE_BATCH_ITEMS",

@@ -65,10 +65,6 @@ WRITE_SLICE_ITEMS: Final = 250
 CLOCK_STEP_S: Final = 10.0
 """While there are instances, the leader advances log time at least this often."""
 
-REBUILD_SLICE_INSTANCES: Final = 1_000
-"""Keys that the catalog loads per event loop iteration."""
-REBUILD_RETRY_S: Final = 0.05
-"""Delay before retrying a catalog reload."""
 HEARTBEAT_MARGIN_S: Final = 0.003
 """Margin added to the TTL for the time that a received heartbeat takes to be processed. A heartbeat
 counts when it reaches the leader, before it is confirmed."""
@@ -77,6 +73,8 @@ TAKEOVER_MARGIN_S: Final = 0.5
 previous leader to arrive."""
 HISTORY_SLICE_RECORDS: Final = 1_000
 """Journal records scanned per event loop iteration."""
+HISTORY_RETRY_S: Final = 0.05
+"""Delay before retrying a background read of the journal."""
 
 BATCH_WAIT_S: Final = 0.02
 """Maximum time that a change waits for in-flight entries in order to be batched."""

@@ -31,7 +31,7 @@ class CatalogCollector(Collector):
         self._lost: dict[ServiceName, float] = {}
         """When each service lost its last instance to a failure, oldest first. The catalog drops
         such a service, which would otherwise end its alert while the outage continues."""
-        catalog.subscribe(self._catalog_changed)
+        catalog.follow("lost services", self._record_losses, events_only=True).start()
 
     def collect(self) -> Iterator[Metric]:
         """Yields the catalog's gauges."""
@@ -108,10 +108,10 @@ class CatalogCollector(Collector):
         }
         return len(self._lost)
 
-    def _catalog_changed(self, deltas: Sequence[Delta] | None) -> None:
+    def _record_losses(self, deltas: Sequence[Delta]) -> None:
         last_removals = {
             delta.name.of: delta
-            for delta in deltas or ()
+            for delta in deltas
             if delta.after is None and delta.name.of not in self._catalog.services
         }
         for name, delta in last_removals.items():

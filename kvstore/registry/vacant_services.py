@@ -3,6 +3,9 @@
 The catalog drops a service with its last instance. Gateways must still distinguish a service that
 is down (503) from a name that was never registered (500). The journal is replicated and survives
 restarts, so it is the source; this module only indexes it. Members without a mesh never read it.
+
+The catalog's changes keep the index current. Only the journal knows the services that came and went
+before it started or in a gap, so it is read for those revisions.
 """
 
 from __future__ import annotations
@@ -16,11 +19,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from kvstore.errors import STOPPED, EtcdError
 from kvstore.model.names import ServiceName, ValidationError, split_key
-from kvstore.registry.limits import HISTORY_SLICE_RECORDS, REBUILD_RETRY_S
+from kvstore.registry.limits import HISTORY_RETRY_S, HISTORY_SLICE_RECORDS
 from kvstore.store.statemachine import DELETE, Job, StateView
 
 if TYPE_CHECKING:
-    from kvstore.registry.catalog_entries import Delta, DeltaCallback, Service, Subscription
+    from kvstore.registry.catalog_entries import Delta, Service
+    from kvstore.store.member.indexes.indexer import Indexer
     from kvstore.store.member.member import Member
 
 
@@ -34,9 +38,12 @@ class _LiveCatalog(Protocol):
     @property
     def services(self) -> Mapping[ServiceName, Service]: ...
 
-    async def wait_ready(self) -> None: ...
+    @property
+    def revision(self) -> int: ...
 
-    def subscribe(self, callback: DeltaCallback, /) -> Subscription: ...
+    def follow(
+        self, name: str, apply: Callable[[Sequence[Delta]], None], *, on_gap: Callable[[], None]
+    ) -> Indexer[Delta]: ...
 
 
 class _Page(NamedTuple):
@@ -56,7 +63,10 @@ class VacantServices:
         """The revision at which each service lost its last instance."""
         self._heap: list[tuple[int, ServiceName]] = []
         """The items of `_revisions` by revision, and some outdated ones."""
-        self._loaded: asyncio.Event | None = None
+        self._indexer = catalog.follow("vacant services", self._apply, on_gap=self._read_gap)
+        self._gap_end = 0
+        """The revision at which the last gap ended."""
+        self._loaded = asyncio.Event()
         self.listeners: list[Callable[[Collection[ServiceName]], None]] = []
         """Called with services that were found in the journal, or have expired from it."""
 
@@ -67,42 +77,38 @@ class VacantServices:
 
     async def load(self) -> None:
         """Returns when recent history has been read. The rest follows in the background."""
-        await self._catalog.wait_ready()
-        if self._loaded is None:
-            self._loaded = asyncio.Event()
-            self._catalog.subscribe(self._catalog_changed)
-            self._read(None)
+        self._indexer.start()
         await self._loaded.wait()
 
-    def _read(self, stop: int | None) -> None:
+    def _read_gap(self) -> None:
+        start, self._gap_end = self._gap_end, self._catalog.revision
+        self._read(start, self._gap_end + 1)
+
+    def _read(self, start: int, stop: int) -> None:
         self._member.kv.read(
-            partial(_read_page, stop), partial(self._add, stop), linearizable=False
+            partial(_read_page, start, stop), partial(self._add, start, stop), linearizable=False
         )
 
-    def _add(self, stop: int | None, page: _Page | None, error: EtcdError | None) -> None:
-        assert self._loaded is not None
+    def _add(self, start: int, stop: int, page: _Page | None, error: EtcdError | None) -> None:
         self._loaded.set()
         if page is None:
             if error != STOPPED:
-                asyncio.get_running_loop().call_later(REBUILD_RETRY_S, self._read, stop)
+                asyncio.get_running_loop().call_later(HISTORY_RETRY_S, self._read, start, stop)
             return
         vacant = [name for name in page.deletions if name not in self._catalog.services]
         for name in vacant:
             self._set(name, max(page.deletions[name], self._revisions.get(name, 0)))
         self._notify(vacant)
         if page.next_stop is not None:
-            asyncio.get_running_loop().call_soon(self._read, page.next_stop)
+            asyncio.get_running_loop().call_soon(self._read, start, page.next_stop)
 
-    def _catalog_changed(self, deltas: Sequence[Delta] | None) -> None:
-        if deltas is None:
-            self._read(None)  # changes were skipped
-            return
+    def _apply(self, deltas: Sequence[Delta]) -> None:
         for delta in deltas:
             if delta.name.of in self._catalog.services:
                 self._revisions.pop(delta.name.of, None)
             else:
                 self._set(delta.name.of, delta.revision)
-        if self._revisions:
+        if self._revisions and not (self._member.kv.paused or self._member.stopped):
             self._expire()
 
     def _set(self, name: ServiceName, revision: int) -> None:
@@ -113,7 +119,7 @@ class VacantServices:
 
     def _expire(self) -> None:
         """Drops the services whose records have left the journal."""
-        with closing(self._member.machine.view()) as view:
+        with closing(self._member.machine.peek()) as view:
             oldest = view.journal_oldest()
         expired = []
         while oldest is not None and self._heap and self._heap[0][0] < oldest.revision:
@@ -128,11 +134,11 @@ class VacantServices:
             listener(names)
 
 
-def _read_page(stop: int | None, view: StateView) -> Job[_Page]:
-    """Reads whole revisions before `stop`, the newest first."""
+def _read_page(start: int, stop: int, view: StateView) -> Job[_Page]:
+    """Reads whole revisions from `start` to before `stop`, the newest first."""
     deletions: dict[ServiceName, int] = {}
     previous = 0
-    for count, record in enumerate(view.journal(0, stop, newest_first=True), 1):
+    for count, record in enumerate(view.journal(start, stop, newest_first=True), 1):
         if count > _PAGE_RECORDS and record.revision != previous:
             return _Page(deletions, previous)
         previous = record.revision

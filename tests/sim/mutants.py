@@ -314,11 +314,9 @@ def _feeds_drop_changes() -> Patches:
     original, calls = Feed._on_catalog_change, [0]
 
     def lossy(self: Any, deltas: Any) -> None:
-        if deltas is not None:
-            calls[0] += 1
-            if calls[0] % 20 == 0:
-                return
-        original(self, deltas)
+        calls[0] += 1
+        if calls[0] % 20:
+            original(self, deltas)
 
     return [patch.object(Feed, "_on_catalog_change", lossy)]
 

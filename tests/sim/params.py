@@ -181,7 +181,7 @@ _RARE_IN_REGISTRY: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("kvstore.registry.limits.WRITE_SLICE_ITEMS", (1, 2)),
     ("kvstore.registry.limits.HEARTBEAT_CHUNK", (1, 2)),
     ("kvstore.registry.health.heartbeats.HEARTBEAT_CHUNK", (1, 2)),
-    ("kvstore.registry.catalog.REBUILD_SLICE_INSTANCES", (1, 3)),
+    ("kvstore.store.member.indexes.key_indexer.SLICE_CHANGES", (1, 3)),
     ("kvstore.registry.lookups.READING_SLICE_INSTANCES", (1, 3)),
     ("kvstore.registry.history.HISTORY_SLICE_RECORDS", (1, 5)),
     ("kvstore.registry.limits.RECENT_DELTAS", (1, 10)),
@@ -571,7 +571,7 @@ def _znodes(params: Params, rng: Prng) -> None:
     if rng.chance(1, 3):
         # Most commits then have too many changes to list, so their events are replayed.
         params.bounds["kvstore.store.statemachine.write_txn.CHANGES_MAX"] = rng.pick((2, 6))
-        params.bounds["kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES"] = 2
+        params.bounds["kvstore.store.member.indexes.key_indexer.SLICE_CHANGES"] = 2
 
 
 def _damage(params: Params, rng: Prng) -> None:

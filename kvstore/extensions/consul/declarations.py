@@ -25,14 +25,18 @@ TABLES: Final = (
 
 def expire_checks(context: ComponentContext) -> None:
     """Lets a member without the API expire checks too, because those that serve it may be down."""
-    catalog, changed = context.registry.catalog, asyncio.Event()
+    catalog, has_keys = context.registry.catalog, asyncio.Event()
 
     async def run() -> None:
         """Loads the code only once the cluster has a node or a TTL check."""
-        catalog.subscribe_table(CONSUL_CATALOG_PREFIX, lambda _changes: changed.set())
-        while not catalog.table(CONSUL_CATALOG_PREFIX).by_key:
-            await changed.wait()
-            changed.clear()
+        indexer = catalog.follow_table(
+            "consul preload", CONSUL_CATALOG_PREFIX, lambda _changes: has_keys.set()
+        )
+        indexer.start()
+        try:
+            await has_keys.wait()
+        finally:
+            indexer.stop()
         await load("kvstore.extensions.consul.checks.expiry")
         from kvstore.extensions.consul.checks.expiry import run_without_api
 

@@ -130,20 +130,23 @@ EMPTY: Final = RegistrySnapshot(
 
 
 class ChangeTracker:
-    """Records the names of changed instances, and processes them when a client requests a list."""
+    """Records the names of changed instances, and processes them when a client requests a list.
+
+    It follows the catalog from the first request on, and stops when many changes find no reader.
+    """
 
     def __init__(self, catalog: Catalog, clock: Callable[[], float]) -> None:
         self._catalog = catalog
         self._clock = clock
         self.change_count = 0
         """Incremented on every relevant catalog change."""
-        self._needs_rebuild = True
+        self._is_reading = False
         self._pending: dict[InstanceName, CatalogEntry | None] = {}
         """Instances to process, with the last entry of those that were removed. A client that fails
         over from another member may hold an instance that this member never listed."""
         self._index: dict[IndexKey, dict[InstanceName, ListedInstance]] = {}
         self._unscanned: list[ServiceName] = []
-        """Services whose instances a rebuild has yet to add to `_pending`."""
+        """Services whose listed instances may have been removed while the indexer was stopped."""
         self._rules: dict[ServiceName, StandbyRule] = {}
         """The standby rules of the services that have instances on standby."""
         self._touched: set[ServiceName] = set()
@@ -154,42 +157,37 @@ class ChangeTracker:
         self._changes: OrderedDict[tuple[InstanceName, str], InstanceChange] = OrderedDict()
         self._complete_since = 0.0
         """The change log is complete from this time on."""
-        self._subscription = catalog.subscribe(self._on_catalog_change)
+        self._indexer = catalog.follow("eureka", self._apply, on_gap=self._mark_incomplete)
 
     def close(self) -> None:
-        """Unsubscribes from the catalog."""
-        self._subscription.close()
+        """Stops following the catalog."""
+        self._indexer.stop()
 
     def find(self, key: IndexKey) -> list[ListedInstance]:
         """Returns the instances of a service or VIP address, as of the last snapshot or later."""
         return list(self._index.get(key, {}).values())
 
-    def _on_catalog_change(self, deltas: Sequence[Delta] | None) -> None:
-        if deltas is None:
-            self._needs_rebuild = True
-        else:
-            ours = [delta for delta in deltas if delta.name.namespace == DEFAULT_NAMESPACE]
-            if not ours:
-                return
-            if not self._needs_rebuild:
-                for delta in ours:
-                    self._pending[delta.name] = delta.before if delta.after is None else None
-                # Bound the backlog, because a list may never be requested.
-                self._needs_rebuild = len(self._pending) > CHANGES_MAX
-        if self._needs_rebuild:
+    def _apply(self, deltas: Sequence[Delta]) -> None:
+        ours = [delta for delta in deltas if delta.name.namespace == DEFAULT_NAMESPACE]
+        if not ours:
+            return
+        self.change_count += 1
+        for delta in ours:
+            self._pending[delta.name] = delta.before if delta.after is None else None
+        if len(self._pending) > CHANGES_MAX and not self._is_reading:
+            self._indexer.stop()  # A list may never be requested again.
             self._pending.clear()
+
+    def _mark_incomplete(self) -> None:
+        self._complete_since = self._clock()
         self.change_count += 1
 
-    async def snapshot(self, time_slice: TimeSlice) -> RegistrySnapshot:
-        """Returns an up-to-date snapshot. Not safe for concurrent calls. If canceled, the next call
-        resumes the work."""
-        now = self._clock()
-        while self._needs_rebuild or self._unscanned or self._pending or self._touched:
-            if self._needs_rebuild:
-                self._needs_rebuild = False
-                self._complete_since = now
-                known = (service for service, _ in self._applications)
-                self._unscanned = list(dict.fromkeys([*known, *self._catalog.services]))
+    async def _process_changes(self, time_slice: TimeSlice, now: float) -> None:
+        if not self._indexer.is_running:
+            self._unscanned = list(dict.fromkeys(service for service, _ in self._applications))
+            self._indexer.start()
+        while not self._indexer.ready or self._unscanned or self._pending or self._touched:
+            await self._indexer.wait_ready()
             if self._unscanned:
                 self._queue(self._unscanned.pop())
             while self._pending:
@@ -200,6 +198,16 @@ class ChangeTracker:
                 self._update_rule(self._touched.pop())
                 if time_slice.expired:
                     await time_slice.yield_to_loop()
+
+    async def snapshot(self, time_slice: TimeSlice) -> RegistrySnapshot:
+        """Returns an up-to-date snapshot. Not safe for concurrent calls. If canceled, the next call
+        resumes the work."""
+        now = self._clock()
+        self._is_reading = True
+        try:
+            await self._process_changes(time_slice, now)
+        finally:
+            self._is_reading = False
         self._prune(now)
         modified, self._unpublished = self._unpublished, set()
         is_complete = now - self._complete_since >= WINDOW_S

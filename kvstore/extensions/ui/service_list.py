@@ -12,7 +12,7 @@ import json
 import re
 from bisect import bisect_left, insort
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
@@ -27,7 +27,6 @@ from kvstore.registry.interface import (
     CatalogEntry,
     Delta,
     SelfPreservationRecord,
-    Subscription,
     may_read,
 )
 from kvstore.store.statemachine import UserPermissions
@@ -87,15 +86,16 @@ class ServiceList:
         """The sorted rows that each recent user may read. Without them, the same list takes 2.1
         times the CPU time."""
         self._self_preservation: dict[ServiceName, SelfPreservationRecord] = {}
-        self._dirty: set[ServiceName] | None = None
-        """Services whose rows must be refreshed. None means all."""
+        self._dirty: set[ServiceName] = set()
+        """Services whose rows must be refreshed."""
         self._removed: deque[tuple[int, ServiceName]] = deque()
         self._removed_after = 0
         """`_removed` covers the services removed after this revision."""
         self.revision = 0
         """The revision that the rows reflect."""
         self._lock = asyncio.Lock()
-        self._subscription: Subscription | None = None
+        self._indexer = catalog.follow("ui services", self._mark_dirty)
+        """It runs from the first request until the cache has been idle for a while."""
         self._idle_timer: asyncio.TimerHandle | None = None
         self.changed = asyncio.Event()
         """Set when rows may have changed."""
@@ -137,13 +137,11 @@ class ServiceList:
         return RowChanges(self.revision, rows, list(removed))
 
     def close(self) -> None:
-        """Drops the cache and unsubscribes from the catalog."""
-        if self._subscription is not None:
-            self._subscription.close()
-            self._subscription = None
+        """Drops the cache and stops following the catalog."""
+        self._indexer.stop()
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        self._rows, self._lists, self._dirty = {}, {}, None
+        self._rows, self._lists, self._dirty = {}, {}, set()
 
     # ---- refreshing ------------------------------------------------------------------------
 
@@ -151,47 +149,41 @@ class ServiceList:
         """Brings the rows up to date."""
         await self._catalog.wait_ready()
         async with self._lock:
-            self._touch()
-            await self._refresh()
+            if self._idle_timer is not None:
+                self._idle_timer.cancel()
+            if not self._indexer.is_running:
+                self._indexer.start()
+                self._removed.clear()
+                self._removed_after = self._catalog.revision
+            try:
+                while not self._indexer.ready:
+                    await self._indexer.wait_ready()
+                await self._refresh()
+            finally:
+                loop = asyncio.get_running_loop()
+                self._idle_timer = loop.call_later(limits.CACHE_IDLE_S, self.close)
 
-    def _touch(self) -> None:
-        """Subscribes to the catalog if necessary and restarts the idle timer."""
-        if self._subscription is None:
-            self._subscription = self._catalog.subscribe(self._on_deltas)
-            self._dirty = None
-            self._removed.clear()
-            self._removed_after = self._catalog.revision
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
-        self._idle_timer = asyncio.get_running_loop().call_later(limits.CACHE_IDLE_S, self.close)
-
-    def _on_deltas(self, deltas: Sequence[Delta] | None) -> None:
-        """Only marks services as dirty, because this runs while the member is applying entries."""
-        if deltas is None:
-            self._dirty = None
-        elif self._dirty is not None:
-            self._dirty.update(delta.name.of for delta in deltas)
+    def _mark_dirty(self, deltas: Sequence[Delta]) -> None:
+        """Renders nothing, because this runs while the member is applying entries."""
+        self._dirty.update(delta.name.of for delta in deltas)
         self.changed.set()
 
     async def _refresh(self) -> None:
         catalog = self._catalog
         revision = catalog.revision
         records = dict(catalog.self_preservation)
-        if self._dirty is None:
-            names: Iterable[ServiceName] = {**self._rows, **catalog.services}
-        else:
-            names = self._dirty
-            names |= {
-                name
-                for name in records.keys() | self._self_preservation.keys()
-                if records.get(name) is not self._self_preservation.get(name)
-            }
+        names = self._dirty
+        names |= {
+            name
+            for name in records.keys() | self._self_preservation.keys()
+            if records.get(name) is not self._self_preservation.get(name)
+        }
         self._dirty, self._self_preservation = set(), records
         try:
             async for name in time_sliced(names):
                 await self._refresh_row(name)
         except BaseException:  # the client may disconnect during the refresh
-            self._dirty = None
+            self._dirty |= names
             raise
         self.revision = revision
 

@@ -31,13 +31,13 @@ _LEADERLESS_ELECTIONS: Final = 3
 
 
 class ZooKeeperServer:
-    """Serves ZooKeeper sessions from a running member."""
+    """Serves ZooKeeper sessions from a running member. It is the tree's `TreeListener`."""
 
     def __init__(
         self, member: Member, prefix: bytes, settings: ZooKeeperSettings | None = None
     ) -> None:
         self.settings = settings or ZooKeeperSettings()
-        self.tree = Tree(member, prefix)
+        self.tree = Tree(member, prefix, self)
         self.reaper = Reaper(self.tree)
         self.write_policy: WritePolicy | None = None
         self.watches: WatchTable[Session] = WatchTable()
@@ -53,9 +53,6 @@ class ZooKeeperServer:
     def start(self) -> None:
         """Starts the background work."""
         tree, settings = self.tree, self.settings
-        tree.on_session = self._session_changed
-        tree.on_caught_up = self._resume
-        tree.subscribe(self._deliver, self.watches.may_trigger)
         is_secured = settings.sasl_passwords or settings.required_schemes or settings.super_users
         tree.start(with_security=bool(is_secured))
         self._tasks = [asyncio.create_task(self.reaper.run()), asyncio.create_task(self._run())]
@@ -94,12 +91,17 @@ class ZooKeeperServer:
 
     # ---- changes ---------------------------------------------------------------------------
 
-    def _deliver(self, events: Sequence[NodeEvent] | None) -> None:
-        if events is None:
-            # Clients restore their watches when they reconnect, and learn what has changed.
-            self._close_all("watch events were lost to a compaction")
-            self.reaper.scan_soon()
-            return
+    def is_watched(self, path: str) -> bool:
+        """Returns whether a change of a node can trigger a watch."""
+        return self.watches.may_trigger(path)
+
+    def events_lost(self) -> None:
+        """Clients restore their watches when they reconnect, and learn what has changed."""
+        self._close_all("watch events were lost to a compaction")
+        self.reaper.scan_soon()
+
+    def nodes_changed(self, events: Sequence[NodeEvent]) -> None:
+        """Delivers events to the sessions that watch them."""
         if not self.watches.count:
             return
         triggered = [
@@ -126,14 +128,16 @@ class ZooKeeperServer:
             # There is nothing to batch, and the next holder of a lock waits for this event.
             watchers[0].client.flush()
 
-    def _session_changed(self, session_id: int, revision: int, ended: bool) -> None:
+    def session_changed(self, session_id: int, revision: int, ended: bool) -> None:
+        """Closes the connection of a session that has moved or ended."""
         session = self.sessions.get(session_id)
         if session is not None and revision > session.epoch and not session.closing:
             session.close("the session has expired" if ended else "the session has moved")
         if ended:
             self.reaper.session_ended(session_id)
 
-    def _resume(self) -> None:
+    def caught_up(self) -> None:
+        """Resumes the sessions that have held their responses."""
         for session in list(self.connections):
             session.process()
 

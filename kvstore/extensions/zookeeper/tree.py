@@ -1,9 +1,8 @@
 """Reads, writes and watches ZooKeeper's tree on the local member.
 
 Changes are published as they are applied, before any client gets a response. After a commit with
-too many changes for one time slice, or after a snapshot, they are replayed from the store's history
-instead. The tree is `behind` meanwhile, and sessions hold their responses, so a replay speeds up
-with the member's other writes.
+too many changes for one time slice, or after a snapshot, the tree's indexer delivers them in
+slices instead. The tree is `behind` meanwhile, and sessions hold their responses.
 """
 
 from __future__ import annotations
@@ -11,8 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from itertools import islice
-from typing import Final
+from typing import Final, Protocol
 
 from kvstore.base.async_interface import TaskSet, cancel_and_wait
 from kvstore.errors import NO_SPACE, EtcdError, detach
@@ -47,9 +45,8 @@ from kvstore.store.statemachine.znodes import (
 
 _LOG = logging.getLogger(__name__)
 
-_REPLAY_SLICE_CHANGES: Final = 128
 _WATCHED_CHANGES_MAX: Final = 256
-"""The most changes with a subscriber that are published as part of their commit."""
+"""The most changes with a watch that are published as part of their commit."""
 _WATCHED_CHANGES_AFTER_REPLAY_MAX: Final = 1_024
 """The same after a replay. Sessions are served while a larger commit is applied in slices."""
 _RETRY_S: Final = 0.5
@@ -57,47 +54,69 @@ _WARNING_INTERVAL_S: Final = 30.0
 _STARTUP_GRACE_S: Final = 3.0
 """The time for which the other members may still be starting, and no warning is logged."""
 
-Subscriber = Callable[[Sequence[NodeEvent] | None], None]
-"""Receives events in order, or None if some were lost to a compaction. It is called in the middle
-of the member's work, and must not block."""
+
+class TreeListener(Protocol):
+    """Receives the changes of a tree. It is called in the middle of the member's work, and must not
+    block."""
+
+    def is_watched(self, path: str) -> bool:
+        """Returns whether the events of a node are needed."""
+
+    def nodes_changed(self, events: Sequence[NodeEvent]) -> None:
+        """Receives events in order."""
+
+    def session_changed(self, session_id: int, revision: int, ended: bool) -> None:
+        """Called when a session is opened, moves or ends."""
+
+    def events_lost(self) -> None:
+        """Called if events were compacted before they could be published."""
+
+    def caught_up(self) -> None:
+        """Called when the tree is no longer `behind`."""
 
 
 class Tree:
     """The tree under `prefix`. ACLs do not apply to its methods."""
 
-    def __init__(self, member: Member, prefix: bytes) -> None:
+    def __init__(self, member: Member, prefix: bytes, listener: TreeListener | None = None) -> None:
         self.member = member
         self.prefix = prefix
-        self.revision = member.revision
-        """The revision up to which changes have been published."""
-        self.behind = False
-        """Whether the store has changes that are not published yet."""
-        self.on_caught_up: Callable[[], None] = lambda: None
-        self.on_session: Callable[[int, int, bool], None] = lambda _id, _revision, _ended: None
-        """Called when a session is opened, moves or ends."""
         self.keys = Keys(prefix)
-        self._subscribers: list[tuple[Subscriber, Callable[[str], bool]]] = []
+        self._listener = listener
+        self._indexer = member.kv.follow_encoded(
+            "zookeeper watches",
+            (self.keys.nodes, self.keys.sessions),
+            self._publish,
+            held_keys=None,
+            on_gap=self._events_lost,
+            on_ready=self._caught_up,
+            is_quick=self._is_quick,
+        )
         self._enabled = asyncio.Event()
         self._tasks = TaskSet()
-        self._catching_up = False
-        """Whether `_catch_up` runs. It outlasts `behind`, and a second one would repeat events."""
-        self._behind_since = self._replay_after = 0.0
+        self._replay_after = 0.0
         """After a replay, larger commits are published at once for as long as it took, so that a
         series of them cannot starve the sessions."""
-        self._replay_credit = 0
-        """The changes that the replay may publish without yielding, in addition to its slice."""
 
     def start(self, *, with_security: bool = False) -> None:
         """Starts publishing changes, and enables the features in the background."""
-        self.revision = self.member.revision
-        # No prefix, because all changes advance `revision`.
-        self._unsubscribe = self.member.kv.subscribe(self._changed)
+        self._indexer.start()
         self._tasks.add(asyncio.create_task(self._enable(with_security)))
 
     async def stop(self) -> None:
         """Stops the background work."""
-        self._unsubscribe()
+        self._indexer.stop()
         await cancel_and_wait(*self._tasks)
+
+    @property
+    def revision(self) -> int:
+        """The revision up to which changes have been published."""
+        return self._indexer.revision if self._indexer.is_running else self.member.revision
+
+    @property
+    def behind(self) -> bool:
+        """Whether the store has changes that are not published yet."""
+        return not self._indexer.ready
 
     @property
     def enabled(self) -> bool:
@@ -192,86 +211,41 @@ class Tree:
 
     # ---- changes ---------------------------------------------------------------------------
 
-    def subscribe(
-        self, subscriber: Subscriber, matches: Callable[[str], bool] = lambda _path: True
-    ) -> Callable[[], None]:
-        """Passes the events after `revision` to `subscriber`. Returns a function that stops it.
-
-        The change of a node is skipped if its path `matches` for no subscriber.
-        """
-        self._subscribers = [*self._subscribers, (subscriber, matches)]
-
-        def unsubscribe() -> None:
-            self._subscribers = [each for each in self._subscribers if each[0] is not subscriber]
-
-        return unsubscribe
-
-    def _changed(self, changes: Sequence[Change] | None) -> None:
-        if self.behind:
-            # Twice, because a large range deletion can remove each key again without listing it.
-            self._replay_credit += 2 * len(changes or ())
-            return
-        now = self.member.clock()
-        has_replayed = now < self._replay_after
+    def _is_quick(self, changes: Sequence[Change]) -> bool:
+        if len(changes) <= _WATCHED_CHANGES_MAX or self._listener is None:
+            return True
+        has_replayed = self.member.clock() < self._replay_after
         limit = _WATCHED_CHANGES_AFTER_REPLAY_MAX if has_replayed else _WATCHED_CHANGES_MAX
-        if changes is not None and self._publish(changes, limit):
-            self.revision = changes[-1].revision
-            return
-        self.behind, self._behind_since, self._replay_credit = True, now, 0
-        if not self._catching_up:
-            self._catching_up = True
-            self._tasks.spawn(self._catch_up())
+        watched, _ = select_changes(self.keys, changes, [self._listener.is_watched], limit)
+        return len(watched) <= limit
 
-    def _publish(self, changes: Sequence[Change], limit: int) -> bool:
-        """Publishes changes, or returns false if more than `limit` have a subscriber."""
-        prefix, filters = self.prefix, [each[1] for each in self._subscribers]
-        watched, of_sessions = select_changes(self.keys, changes, filters, limit)
-        if len(watched) > limit:
-            return False
+    def _publish(self, changes: Sequence[Change]) -> None:
+        prefix, listener = self.prefix, self._listener
+        if listener is None:
+            return
+        filters: list[Callable[[str], bool]] = [listener.is_watched]
+        watched, of_sessions = select_changes(self.keys, changes, filters, len(changes))
         for change in of_sessions:
             if session_id := changed_session(prefix, change):
-                self.on_session(session_id, change.revision, bool(ended_session(prefix, change)))
+                ended = bool(ended_session(prefix, change))
+                listener.session_changed(session_id, change.revision, ended)
         if events := [event for change in watched for event in node_events(prefix, change)]:
-            self._notify(events)
-        return True
+            self._notify(listener, events)
 
-    def _notify(self, events: Sequence[NodeEvent] | None) -> None:
-        for subscriber, _ in self._subscribers:
-            try:
-                subscriber(events)
-            except Exception:
-                # Raises if the store has failed, so that no response is sent without the events.
-                self.member.machine.settle()
-                _LOG.exception("cannot deliver changes of the ZooKeeper tree")
-
-    async def _catch_up(self) -> None:
-        while self.behind and not self.member.stopped:
-            try:
-                await self.member.kv.read_async(self._replay, linearizable=False)
-            except EtcdError as error:
-                detach(error)
-                await asyncio.sleep(_RETRY_S)
-        self._catching_up = False
-        self.on_caught_up()
-
-    def _replay(self, view: StateView) -> Job[None]:
-        """Publishes the changes up to the view's revision."""
-        complete = False
+    def _notify(self, listener: TreeListener, events: Sequence[NodeEvent]) -> None:
         try:
-            if view.compact_revision <= self.revision:
-                changes = view.changes(self.revision + 1, view.revision + 1)
-                while chunk := list(islice(changes, _REPLAY_SLICE_CHANGES)):
-                    self._publish(chunk, len(chunk))
-                    if self._replay_credit >= len(chunk):
-                        self._replay_credit -= len(chunk)
-                    elif len(chunk) == _REPLAY_SLICE_CHANGES:
-                        yield
-                complete = True
-        finally:
-            # An aborted replay is not repeated, because that would duplicate events.
-            self.revision = view.revision
-            if not complete:
-                self._notify(None)
-        self.behind = self.revision < self.member.revision
+            listener.nodes_changed(events)
+        except Exception:
+            # Raises if the store has failed, so that no response is sent without the events.
+            self.member.machine.settle()
+            _LOG.exception("cannot deliver changes of the ZooKeeper tree")
+
+    def _events_lost(self) -> None:
+        if self._listener is not None:
+            self._listener.events_lost()
+
+    def _caught_up(self) -> None:
         now = self.member.clock()
-        self._replay_after = now + (now - self._behind_since)
+        self._replay_after = now + (now - self._indexer.behind_since)
+        if self._listener is not None:
+            self._listener.caught_up()

@@ -32,9 +32,10 @@ from kvstore.frontends.dns.names import (
     wire_name,
 )
 from kvstore.frontends.dns.responder import Responder
-from kvstore.frontends.dns.reverse import IndexKey, Run
+from kvstore.frontends.dns.reverse import IndexKey
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import DnsSettings
+from kvstore.registry.catalog_indexer import Run
 
 __all__ = (
     "A",

@@ -62,8 +62,6 @@ UNPARSED_MAX: Final = 100
 takes about 40 µs."""
 WAITING_MAX: Final = 1_000
 """Maximum number of queries waiting for a service to be parsed."""
-INDEX_SLICE: Final = 1_000
-"""Instances added to the reverse index per step. Each takes about 2 µs."""
 
 TCP_CONNECTIONS_MAX: Final = 512
 TCP_IDLE_S: Final = 10.0

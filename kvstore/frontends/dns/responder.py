@@ -28,7 +28,7 @@ from kvstore.frontends.dns.limits import (
 from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.name_sources import Deferred, QuerySource, RemoteSource
 from kvstore.frontends.dns.names import NameKind, ParsedName, read_name
-from kvstore.frontends.dns.reverse import IndexKey, ReverseIndex, Run
+from kvstore.frontends.dns.reverse import IndexKey, ReverseIndex
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.frontends.dns.wire import (
     EncodedAnswer,
@@ -43,6 +43,7 @@ from kvstore.frontends.dns.wire import (
 )
 from kvstore.model.names import ServiceName
 from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_indexer import Run
 from kvstore.store.member.users import AuthState
 
 _UNSUPPORTED_TYPES = frozenset((RdataType.AXFR, RdataType.IXFR, RdataType.MAILA, RdataType.MAILB))
@@ -111,12 +112,12 @@ class Responder:
         return self._answers.index_keys(value)
 
     def start(self) -> None:
-        """Subscribes to the catalog."""
-        self._reverse.start()
+        """Starts following the catalog."""
+        self._reverse.indexer.start()
 
     def stop(self) -> None:
-        """Unsubscribes from the catalog."""
-        self._reverse.stop()
+        """Stops following the catalog."""
+        self._reverse.indexer.stop()
         self._waiting.clear()
 
     def update_permissions(self, auth: AuthState) -> None:
@@ -268,7 +269,7 @@ class Responder:
     ) -> DnsAnswer | Deferred | None:
         """Answers one name without following aliases. Returns None if no data is available."""
         if not self._catalog.ready or (
-            parsed.target in _REVERSE_KINDS and not self._reverse.complete
+            parsed.target in _REVERSE_KINDS and not self._reverse.indexer.ready
         ):
             return None
         is_local_query = parsed.target is NameKind.QUERY and not parsed.datacenter

@@ -216,8 +216,6 @@ class HealthChecker:
         self._assignments: dict[InstanceName, _Assignment] = {}
         self._pending: dict[InstanceName, None] = {}
         """New or changed instances that have not been processed yet."""
-        self._needs_rescan = True
-        """Whether a full rescan is needed."""
         self._members: frozenset[int] = frozenset()
         """The members that held a checker key at the last assignment."""
         self._lease = 0
@@ -229,7 +227,7 @@ class HealthChecker:
         self._unencrypted: dict[InstanceName, None] = {}
         """The instances assigned to this member that were stored with readable secrets."""
         self._tasks: list[asyncio.Task[None]] = []
-        self._subscription = catalog.subscribe(self._changed)
+        self._indexer = catalog.follow("health checks", self._changed)
 
     @property
     def _keys(self) -> list[bytes]:
@@ -239,6 +237,7 @@ class HealthChecker:
 
     def start(self) -> None:
         """Starts participating in health checking."""
+        self._indexer.start()
         loop = asyncio.get_running_loop()
         self._tasks = [
             loop.create_task(self._run(), name="checking"),
@@ -249,7 +248,7 @@ class HealthChecker:
     async def stop(self) -> None:
         """Stops checking and deletes the checker keys, so that other members take over
         immediately."""
-        self._subscription.close()
+        self._indexer.stop()
         await cancel_and_wait(*self._tasks)
         await self._scheduler.close()
         await self._prober.close()
@@ -263,7 +262,7 @@ class HealthChecker:
     # ---- participation -------------------------------------------------------------------
 
     async def _run(self) -> None:
-        await self._catalog.wait_ready()
+        await self._indexer.wait_ready()
         while True:
             try:
                 if not self._lease and not self._member.cluster.is_learner:
@@ -292,11 +291,8 @@ class HealthChecker:
 
     # ---- assignment ----------------------------------------------------------------------
 
-    def _changed(self, deltas: Sequence[Delta] | None) -> None:
+    def _changed(self, deltas: Sequence[Delta]) -> None:
         """Queues the changed instances that have or had checks."""
-        if deltas is None:
-            self._needs_rescan = True
-            return
         for delta in deltas:
             name = delta.name
             if name in self._checked or (
@@ -308,14 +304,6 @@ class HealthChecker:
         """Starts and stops checks to match the current assignment, yielding to the event loop
         periodically."""
         members = self._catalog.checkers
-        if self._needs_rescan:
-            self._needs_rescan = False
-            self._pending.update(self._checked)
-            for service in list(self._catalog.services.values()):
-                for entry in list(service.entries.values()):
-                    if _HAS_CHECKS in entry.value:
-                        self._pending[entry.name] = None
-                await asyncio.sleep(0)
         if members != self._members:
             _LOG.info("members that run checks: %s", ", ".join(f"{m:x}" for m in sorted(members)))
             self._members = members

@@ -164,7 +164,8 @@ class ExpiryManager:
         self._preparing = False
         self._stopped = False
         self._task: asyncio.Task[None] | None = None
-        self._catalog.subscribe(self._changed)
+        self._indexer = catalog.follow("expiry", self._changed)
+        """It runs only on the leader."""
 
     # ---- member hooks --------------------------------------------------------------------
 
@@ -173,6 +174,7 @@ class ExpiryManager:
         if self._task is not None:
             self._task.cancel()
             self._task = None
+        self._indexer.stop()
         self._reset()
         self._preparing = is_leader
         if is_leader and not self._stopped:
@@ -184,6 +186,7 @@ class ExpiryManager:
         Leases remain held, so that no instance is removed just because a server stops.
         """
         self._stopped = True
+        self._indexer.stop()
         task, self._task = self._task, None
         await cancel_and_wait(task)
 
@@ -227,9 +230,13 @@ class ExpiryManager:
         """
         if lease in self._liveness:
             return True
-        return self._preparing and (
+        return (self._preparing or self._is_behind) and (
             not self._catalog.ready or self._catalog.on_lease(lease) is not None
         )
+
+    @property
+    def _is_behind(self) -> bool:
+        return self._indexer.is_running and not self._indexer.ready
 
     # ---- tracking ------------------------------------------------------------------------
 
@@ -248,9 +255,9 @@ class ExpiryManager:
         await self._catalog.wait_ready()
         # Apply earlier leaders' decisions first. If they were applied later, an instance that
         # missed its heartbeat would appear to have sent one since.
-        await self._member.linearize()
-        for catalog_service in self._catalog.services.values():
-            self._pending.update((entry.name, []) for entry in catalog_service.entries.values())
+        await self._catalog.catch_up()
+        self._indexer.start()
+        await self._indexer.wait_ready()
         await self._process_pending()
         for service, record in list(self._catalog.self_preservation.items()):
             if not self._is_engaged(service):
@@ -388,20 +395,8 @@ class ExpiryManager:
             self._apply_decision(service, tracked.self_preservation.confirm())
         self._release_uncovered(service)
 
-    def _changed(self, deltas: Sequence[Delta] | None) -> None:
+    def _changed(self, deltas: Sequence[Delta]) -> None:
         """Handles catalog changes."""
-        if self._task is None:
-            return
-        if deltas is None:
-            for lease, name in list(self._names.items()):
-                entry = self._catalog.entry(name)
-                if entry is None or entry.lease != lease:
-                    self._untrack(lease, name)
-            self._preparing = True
-            self._has_work.set()
-            for service in self._active:
-                self._request_review(service)
-            return
         for delta in deltas:
             before, after = delta.before, delta.after
             if self._active:
@@ -654,6 +649,7 @@ class ExpiryManager:
         self._has_work.clear()
         if self._preparing:
             await self._prepare()
+        await self._indexer.wait_ready()
         await self._process_pending()
         # Collect all due instances first, because self-preservation depends on their number.
         self._tick()

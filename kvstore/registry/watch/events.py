@@ -5,7 +5,7 @@ the selection by then. No state per subscriber is needed to decide that. A watch
 instance if the instance was selected at any revision since the watch's first snapshot, so a feed
 only remembers when each instance left its selection.
 
-A feed does not know what was selected before it was created or before the catalog was reloaded. A
+A feed does not know what was selected before it was created or before a gap in the catalog. A
 watch that is older than that receives the removal of every instance that it may have reported.
 """
 

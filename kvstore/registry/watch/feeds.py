@@ -32,18 +32,13 @@ from kvstore.model.instances import Instance
 from kvstore.model.names import InstanceName, ServiceName
 from kvstore.model.routability import Capacity, StandbyRule
 from kvstore.registry import limits
-from kvstore.registry.catalog import (
-    Catalog,
-    CatalogEntry,
-    Delta,
-    SelfPreservationRecord,
-    Subscription,
-)
+from kvstore.registry.catalog import Catalog, CatalogEntry, Delta, SelfPreservationRecord
 from kvstore.registry.history import History
 from kvstore.registry.lookups import chosen_entries, read_entries
 from kvstore.registry.selection import Selection
 from kvstore.registry.watch.events import EventBuilder, FeedEvent
 from kvstore.registry.watch.feed_memory import ITEM_BYTES, FeedMemory
+from kvstore.store.member.indexes.indexer import Indexer
 
 ALL_NAMESPACES: Final = "*"
 
@@ -287,7 +282,15 @@ class Feed:
         self._selected_count = 0
         self._standby = StandbyTracker(catalog, selection)
         service = scope if isinstance(scope, ServiceName) else None
-        self._subscription: Subscription = catalog.subscribe(self._on_catalog_change, service)
+        indexer = catalog.follow(
+            "watch feed",
+            self._on_catalog_change,
+            service=service,
+            events_only=True,
+            on_gap=self._on_gap,
+        )
+        indexer.start()
+        self._indexer: Indexer[Delta] | None = indexer
 
     @property
     def end(self) -> int:
@@ -300,7 +303,9 @@ class Feed:
 
     def close(self) -> None:
         """Closes the feed after its last subscriber has left."""
-        self._subscription.close()
+        if self._indexer is not None:
+            self._indexer.stop()
+            self._indexer = None  # breaks the reference cycle
         self._pending.clear()
         self._is_closed = True
         self._memory.release()
@@ -312,13 +317,18 @@ class Feed:
 
     # ---- from deltas to batches ------------------------------------------------------------
 
-    def _on_catalog_change(self, deltas: Sequence[Delta] | None) -> None:
+    def _on_catalog_change(self, deltas: Sequence[Delta]) -> None:
         """Queues catalog changes and schedules a flush. Runs while entries are being applied."""
-        if deltas is None:
-            self._needs_snapshot = True
-        else:
-            self._pending += (delta for delta in deltas if self.covers(delta.name.of))
-        if (self._needs_snapshot or self._pending) and not self._scheduled:
+        self._pending += (delta for delta in deltas if self.covers(delta.name.of))
+        if self._pending:
+            self._schedule_flush()
+
+    def _on_gap(self) -> None:
+        self._needs_snapshot = True
+        self._schedule_flush()
+
+    def _schedule_flush(self) -> None:
+        if not self._scheduled:
             self._scheduled = True
             asyncio.get_running_loop().call_soon(self._scheduled_flush)
 
@@ -354,7 +364,7 @@ class Feed:
         self._charge()
 
     def _restart(self) -> None:
-        """Sends every subscriber a snapshot after the catalog was reloaded."""
+        """Sends every subscriber a snapshot, because the feed lacks some changes."""
         self._needs_snapshot = False
         self._pending.clear()
         self._discard_selected()
@@ -671,7 +681,7 @@ class StandbyTracker:
         return len(self._capacities)
 
     def clear(self) -> None:
-        """Discards the totals after the catalog was reloaded."""
+        """Discards the totals after a gap."""
         self._capacities.clear()
 
     def advance(self, service: ServiceName, deltas: Sequence[Delta]) -> RuleChange:

@@ -43,18 +43,24 @@ class WatchManager:
         self._timer: asyncio.TimerHandle | None = None
         self.on_left: Callable[[Subscriber], None] = lambda _subscriber: None
         """Called with each subscriber that leaves."""
-        catalog.subscribe(self._on_catalog_change)
+        catalog.follow(
+            "recent changes", self._record, events_only=True, on_gap=self._restart_recent
+        ).start()
 
-    def _on_catalog_change(self, deltas: Sequence[Delta] | None) -> None:
-        if deltas is None:
-            self._recent.clear()
-            self._recent_after = self.catalog.revision
-        else:
-            self._recent.extend(deltas)
-            while len(self._recent) > limits.RECENT_DELTAS:
-                self._recent_after = self._recent.popleft().revision
-        newer, self._newer = self._newer, asyncio.Event()
-        newer.set()
+    def _record(self, deltas: Sequence[Delta]) -> None:
+        self._recent.extend(deltas)
+        while len(self._recent) > limits.RECENT_DELTAS:
+            self._recent_after = self._recent.popleft().revision
+        self._wake_waiting()
+
+    def _restart_recent(self) -> None:
+        self._recent.clear()
+        self._recent_after = self.catalog.revision
+        self._wake_waiting()
+
+    def _wake_waiting(self) -> None:
+        self._newer.set()
+        self._newer.clear()
 
     async def reached(self, revision: int) -> None:
         """Waits until the catalog has reached `revision`."""

@@ -1,6 +1,8 @@
 """A running member, for an extension's part of it."""
 
 from kvstore.store.member.callbacks import awaited
+from kvstore.store.member.indexes.indexer import Indexer
+from kvstore.store.member.indexes.key_change import KeyChange
 from kvstore.store.member.leases.calls import Renewal
 from kvstore.store.member.limits import ENOUGH_FREE_DISK_BYTES, MAX_RENEWALS_PER_CALL, SLICE_S
 from kvstore.store.member.maintenance.cleanup import (
@@ -21,6 +23,8 @@ __all__ = (
     "Ages",
     "BACKUP_STATUS",
     "ENOUGH_FREE_DISK_BYTES",
+    "Indexer",
+    "KeyChange",
     "MALFORMED_REQUEST",
     "MAX_RENEWALS_PER_CALL",
     "Member",

@@ -1,4 +1,4 @@
-"""`Member.kv`: reads of the state, batches of writes, and subscriptions to changes.
+"""`Member.kv`: reads of the state, batches of writes, and the indexers that follow keys.
 
 Linearizable reads are retried after a leader change, except those of etcd's Range and Txn, which
 fail as they do in etcd. Writes and renewals need no retry here: `proposals` proposes lost entries
@@ -8,7 +8,7 @@ again, and `leases.calls` forwards renewals to the new leader.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
@@ -19,19 +19,22 @@ from kvstore.base.result_meter import ResultMeter, has_task_reservation
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.store.member.callbacks import Done, awaited, converted
+from kvstore.store.member.indexes.indexer import Indexers, are_few, do_nothing
+from kvstore.store.member.indexes.key_change import KeyChange, decode_change
+from kvstore.store.member.indexes.key_indexer import KeyIndexer
+from kvstore.store.member.indexes.key_source import KeySource
 from kvstore.store.member.limits import (
     FIRST_STREAM_CHUNK_KEYS,
     LARGE_RESPONSE_BYTES,
     MAX_STREAM_CHUNK_KEYS,
 )
-from kvstore.store.member.observers import ChangeCallback
 from kvstore.store.member.reads.metered_read import MeteredRead, read_metered
 from kvstore.store.member.reads.read_jobs import Caller, Read, Reading
 from kvstore.store.member.results import BatchResult, ReadResult, decode_batch_result
 from kvstore.store.member.roles import StateReader, WritingMember
 from kvstore.store.member.runtime import MemberRuntime
 from kvstore.store.member.users import Users, is_denied
-from kvstore.store.statemachine import MEMBER, Job, Principal, StateView
+from kvstore.store.statemachine import MEMBER, Change, Job, LostLock, Principal, StateView
 from kvstore.store.statemachine.batch import largest, with_final_ttls
 from kvstore.store.statemachine.command import BatchItem, CommandKind, batch_payload
 from kvstore.store.statemachine.limits import SLICE_BYTES
@@ -63,16 +66,82 @@ class KeyValues:
         self.watches = runtime.core.hub
         self.peek = runtime.core.peek
         self.range_chunks = partial(range_chunks, self)
+        self.indexers = Indexers(runtime.core.clock)
+        """The running indexers of all derived indexes, including those of the registry."""
+        self._source = KeySource(lambda: member.revision, partial(self.read, linearizable=False))
+        runtime.core.observers.subscribe(self._source.changed)
 
     @property
     def paused(self) -> bool:
         """Whether reads wait, because the store is being replaced."""
         return self._core.jobs.paused
 
-    def subscribe(self, callback: ChangeCallback, *prefixes: bytes) -> Callable[[], None]:
-        """Passes the changes under `prefixes`, or all changes, to `callback`. Returns a function
-        that ends the subscription. See `Observers.subscribe`."""
-        return self._core.observers.subscribe(callback, prefixes)
+    def follow(
+        self,
+        name: str,
+        prefixes: Iterable[bytes],
+        apply: Callable[[Sequence[KeyChange]], None],
+        *,
+        on_ready: Callable[[], None] = do_nothing,
+    ) -> KeyIndexer:
+        """Returns the indexer of an index of the keys under `prefixes`. The caller must start it.
+        See `indexes.indexer` for its guarantees."""
+        keys: dict[bytes, None] = {}
+
+        def decode_and_apply(changes: Sequence[Change]) -> None:
+            decoded = [decode_change(change) for change in changes]
+            for change in decoded:
+                if change.stored is None:
+                    keys.pop(change.key, None)
+                else:
+                    keys[change.key] = None
+            apply(decoded)
+
+        return self.follow_encoded(
+            name, prefixes, decode_and_apply, held_keys=lambda: list(keys), on_ready=on_ready
+        )
+
+    def follow_encoded(
+        self,
+        name: str,
+        prefixes: Iterable[bytes],
+        apply: Callable[[Sequence[Change]], None],
+        *,
+        held_keys: Callable[[], Iterable[bytes]] | None,
+        excluded: tuple[bytes, ...] = (),
+        on_gap: Callable[[], None] = do_nothing,
+        on_ready: Callable[[], None] = do_nothing,
+        is_quick: Callable[[Sequence[Change]], bool] = are_few,
+    ) -> KeyIndexer:
+        """Like `follow`, for a large or busy index. It decodes nothing, and keeps no copy of the
+        keys.
+
+        `held_keys` lists the keys that the index holds, some of which `apply` deletes during the
+        iteration. With None, the indexer delivers events only. Keys under the `excluded` prefixes
+        are neither read nor delivered.
+        """
+        return KeyIndexer(
+            self.indexers,
+            self._source,
+            name,
+            prefixes,
+            apply,
+            excluded=excluded,
+            held_keys=held_keys,
+            on_gap=on_gap,
+            on_ready=on_ready,
+            is_quick=is_quick,
+        )
+
+    def subscribe_to_lost_locks(self, callback: Callable[[LostLock], None]) -> None:
+        """Passes each of Consul's locks whose session ends to `callback`. They are results of a
+        commit, like logins, and need not be stored in any key."""
+
+        def report(_changes: object) -> None:
+            for lost in self._core.applier.machine.lost_locks:
+                callback(lost)
+
+        self._core.observers.subscribe(report)
 
     def read[T](
         self,

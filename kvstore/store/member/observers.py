@@ -7,23 +7,18 @@ block or raise, and must defer any slow work.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Protocol
 
 from kvstore.store.statemachine import AuthState, Change, Login
-from kvstore.store.statemachine.limits import OBSERVED_CHANGES_MAX
 
 type ChangeCallback = Callable[[Sequence[Change] | None], None]
-"""Receives changes in order. None means that there were too many to list, or that the whole state
-was replaced, so the receiver must reload it."""
+"""Receives the changes of a commit, in order. None means that there were too many to list, or that
+a snapshot has replaced the state. Indexes never see that: `KeyIndexer` finds their changes."""
 type AuthCallback = Callable[[AuthState, Sequence[Login]], None]
 
 
 class Overlay(Protocol):
     """The layer on top of a member, which is the registry. It also takes part in lease expiry."""
-
-    def changed(self, changes: Sequence[Change] | None) -> None:
-        """Receives all changes (see `ChangeCallback`), before the other subscribers."""
 
     def members_changed(self) -> None:
         """Called after a change to the members or their attributes has been applied."""
@@ -39,11 +34,11 @@ class Overlay(Protocol):
 
 
 class Observers:
-    """The subscribers of one member. They come and go while it runs."""
+    """The subscribers of one member."""
 
     def __init__(self) -> None:
         self._overlay: Overlay | None = None
-        self._subscribers: list[tuple[ChangeCallback, tuple[bytes, ...]]] = []
+        self._subscribers: list[ChangeCallback] = []
         self._auth_subscribers: list[AuthCallback] = []
 
     # ---- subscribing -----------------------------------------------------------------------
@@ -52,17 +47,10 @@ class Observers:
         """Makes `overlay` the member's only overlay."""
         self._overlay = overlay
 
-    def subscribe(
-        self, callback: ChangeCallback, prefixes: tuple[bytes, ...] = ()
-    ) -> Callable[[], None]:
-        """Passes the changes under `prefixes`, or all changes, to `callback`. Returns a function
-        that ends the subscription.
-
-        With `prefixes`, `callback` also receives None for more than OBSERVED_CHANGES_MAX changes.
-        """
-        subscriber = (callback, prefixes)
-        self._subscribers.append(subscriber)
-        return partial(self._subscribers.remove, subscriber)
+    def subscribe(self, callback: ChangeCallback) -> None:
+        """Calls `callback` after each commit that changes a key. It is for the member's own parts;
+        an index uses `KeyValues.follow`."""
+        self._subscribers.append(callback)
 
     def subscribe_to_auth(self, callback: AuthCallback) -> None:
         """Passes each new authentication state, and each login, to `callback`."""
@@ -72,15 +60,8 @@ class Observers:
 
     def changed(self, changes: Sequence[Change] | None) -> None:
         """Reports the changes of a batch."""
-        if self._overlay is not None:
-            self._overlay.changed(changes)
-        for callback, prefixes in self._subscribers:
-            if changes is None or not prefixes:
-                callback(changes)
-                continue
-            matching = [change for change in changes if change.key.startswith(prefixes)]
-            if matching:
-                callback(matching if len(matching) <= OBSERVED_CHANGES_MAX else None)
+        for callback in self._subscribers:
+            callback(changes)
 
     def auth_changed(self, auth: AuthState, logins: Sequence[Login]) -> None:
         for callback in self._auth_subscribers:

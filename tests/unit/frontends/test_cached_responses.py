@@ -287,12 +287,12 @@ class Changes:
             await self._member.delete(key)
 
     async def install_snapshot(self) -> None:
-        """As with a snapshot, the catalog learns only that anything may have changed."""
+        """As with a snapshot, the member does not list the changes."""
         observers = runtime_of(self._member.context.member).core.observers
-        registry, observers._overlay = observers._overlay, None
+        subscribers, observers._subscribers = observers._subscribers, []
         await self.register()
-        observers.attach(registry)
-        registry.changed(None)
+        observers._subscribers = subscribers
+        observers.changed(None)
         await self._member.catalog.wait_in_sync()
 
     async def change_access(self) -> None:

@@ -33,14 +33,17 @@ class Observer:
     def __init__(self, registry: Registry, service: ServiceName | None = PAYMENT) -> None:
         self.deltas: list[tuple[float, Delta]] = []
         self.wakes = 0
-        self.reloads = 0
-        self.subscription = registry.catalog.subscribe(self._on_change, service)
+        self.gaps = 0
+        self.indexer = registry.catalog.follow(
+            "test", self._on_change, service=service, events_only=True, on_gap=self._on_gap
+        )
+        self.indexer.start()
 
-    def _on_change(self, deltas: Sequence[Delta] | None) -> None:
+    def _on_gap(self) -> None:
+        self.gaps += 1
+
+    def _on_change(self, deltas: Sequence[Delta]) -> None:
         self.wakes += 1
-        if deltas is None:
-            self.reloads += 1
-            return
         now = asyncio.get_running_loop().time()
         self.deltas += [(now, delta) for delta in deltas]
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from pathlib import Path
 from unittest.mock import patch
 
@@ -22,10 +23,10 @@ from kvstore.model.names import (
 )
 from kvstore.pb import rpc_pb2
 from kvstore.registry import limits
-from kvstore.registry.catalog import _read_everything
 from kvstore.registry.lookups import summarize
 from kvstore.registry.registry import Registry
 from kvstore.store.member.core import MemberCore
+from kvstore.store.member.indexes.key_change import KeyChange
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem, CommandKind
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
@@ -37,7 +38,7 @@ from tests.unit.registry.cluster import (
     register,
     registry_cluster,
 )
-from tests.unit.store.member.nodes import forget_logs, grant, put
+from tests.unit.store.member.nodes import forget_logs, grant, open_gap, put, slice_finely
 
 ONE = b"/kvstore/services/default/payment/one"
 VALUE = b'{"address":"10.0.0.1","port":80}'
@@ -56,18 +57,18 @@ async def test_change_is_in_catalog_before_write_returns(tmp_path: Path) -> None
 
 
 @on_loop
-async def test_closed_subscriptions_leave_no_state(tmp_path: Path) -> None:
+async def test_stopped_indexers_leave_no_state(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = cluster.registries["a"]
         seen = Observer(registry)
         for number in range(3):
-            Observer(registry, ServiceName("default", f"gone-{number}")).subscription.close()
+            Observer(registry, ServiceName("default", f"gone-{number}")).indexer.stop()
         first = Observer(registry)
         for _ in range(2):
-            first.subscription.close()
+            first.indexer.stop()
         await put(registry.member, ONE, VALUE)
         assert (seen.wakes, first.wakes) == (1, 0)
-        assert list(registry.catalog._by_service) == [PAYMENT]
+        assert [each for each in registry.catalog._source._receivers if each] == [PAYMENT]
 
 
 @on_loop
@@ -90,8 +91,8 @@ async def test_only_real_changes_advance_revision_and_notify(tmp_path: Path) -> 
         assert catalog.service_revision(PAYMENT) == changed
         assert seen.events() == ["registered", "updated"]
         assert seen.deltas[-1][1].reason.text == "written by a client"
-        seen.subscription.close()
-        seen.subscription.close()
+        seen.indexer.stop()
+        seen.indexer.stop()
         await put(node, ONE, VALUE)
         assert (seen.wakes, all_seen.wakes) == (2, 4)
 
@@ -177,17 +178,19 @@ async def test_sidecar_addresses(tmp_path: Path) -> None:
 
 
 @on_loop
-async def test_table_subscribers_see_only_their_keys(tmp_path: Path) -> None:
+async def test_table_indexes_see_only_their_keys(tmp_path: Path) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         catalog, node = registry.catalog, registry.member
         plan, stray = GATEWAY_PREFIX + b"plans/gold", ADDRESSES_PREFIX + b"no-service"
         seen: list[object] = []
 
-        def changed(changes: object) -> None:
-            seen.append((changes, list(catalog.table(GATEWAY_PREFIX).by_key)))
+        def changed(changes: Sequence[KeyChange]) -> None:
+            revisions = {each.key: each.revision for each in changes}
+            seen.append((revisions, list(catalog.table(GATEWAY_PREFIX).by_key)))
 
-        catalog.subscribe_table(GATEWAY_PREFIX, changed)
+        indexer = catalog.follow_table("test", GATEWAY_PREFIX, changed)
+        indexer.start()
         for key in (USAGE_PREFIX + b"2026-01-01/alice", MESH_PREFIX + b"x", stray, plan):
             await put(node, key, b"{}")
         assert seen == [({plan: node.revision}, [plan])]
@@ -196,12 +199,13 @@ async def test_table_subscribers_see_only_their_keys(tmp_path: Path) -> None:
 
         seen.clear()
         version = catalog.table(GATEWAY_PREFIX).version
-        catalog.load()
+        open_gap(node)
+        revision = await put(node, plan, b"{ }")
         await catalog.wait_in_sync()
-        assert seen == [(None, [plan])]
+        assert seen == [({plan: revision}, [plan])]
         assert catalog.table(GATEWAY_PREFIX).version != version
 
-        catalog.unsubscribe_table(GATEWAY_PREFIX, changed)
+        indexer.stop()
         await node.kv.write_batch_async([BatchItem(plan, ANY_REVISION, BatchAction.DELETE)])
         assert len(seen) == 1
         assert not catalog.table(GATEWAY_PREFIX).by_key
@@ -209,7 +213,9 @@ async def test_table_subscribers_see_only_their_keys(tmp_path: Path) -> None:
 
 @pytest.mark.patches
 @on_loop
-async def test_new_catalog_loads_existing_state(tmp_path: Path) -> None:
+async def test_new_catalog_loads_existing_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         await register(registry.member, *(payment(n, ttl_s=60) for n in range(25)))
@@ -217,8 +223,8 @@ async def test_new_catalog_loads_existing_state(tmp_path: Path) -> None:
         await put(registry.member, GATEWAY_PREFIX + b"plans/gold", b"{}")
         for day in range(10):
             await put(registry.member, USAGE_PREFIX + b"2026-01-0%d/alice" % day, b"{}")
-        with patch("kvstore.registry.catalog.REBUILD_SLICE_INSTANCES", 4):
-            late = await cluster.add("a")
+        slice_finely(monkeypatch, 4)
+        late = await cluster.add("a")
         assert list(late.catalog.table(GATEWAY_PREFIX).by_key) == [GATEWAY_PREFIX + b"plans/gold"]
         assert late.catalog.instances == 25
         assert late.catalog.has_namespace("team")
@@ -227,15 +233,15 @@ async def test_new_catalog_loads_existing_state(tmp_path: Path) -> None:
 
 @pytest.mark.patches
 @on_loop
-async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> None:
+async def test_too_many_changes_trigger_reload_without_loss(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with registry_cluster(tmp_path, "a") as cluster:
         registry = await cluster.leader()
         node, seen = registry.member, Observer(registry)
         await register(node, *(payment(n, ttl_s=60) for n in range(30)))
-        with (
-            patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 10),
-            patch("kvstore.registry.catalog.REBUILD_SLICE_INSTANCES", 1),
-        ):
+        slice_finely(monkeypatch)
+        with patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 10):
             request = rpc_pb2.DeleteRangeRequest(
                 key=b"/kvstore/services/default/payment/payment-1",
                 range_end=b"/kvstore/services/default/payment/payment-3",
@@ -247,41 +253,11 @@ async def test_too_many_changes_trigger_reload_without_loss(tmp_path: Path) -> N
                 register(node, payment(100, ttl_s=60)),
                 deregister(node, InstanceName(*PAYMENT, "payment-3")),
             )
-            await until_async(lambda: seen.reloads)
+            await until_async(lambda: seen.gaps)
         service = registry.catalog.service(PAYMENT)
         assert service is not None
         assert sorted(service.entries) == sorted(f"payment-{n}" for n in (0, 4, 5, 6, 7, 8, 9, 100))
         assert registry.catalog.instances == 8
-
-
-@pytest.mark.patches
-@pytest.mark.parametrize("compacts", [False, True])
-@on_loop
-async def test_large_commits_do_not_restart_a_reload(tmp_path: Path, compacts: bool) -> None:
-    async with registry_cluster(tmp_path, "a") as cluster:
-        registry = await cluster.leader()
-        catalog, node = registry.catalog, registry.member
-        await register(node, *(payment(n, ttl_s=60) for n in range(30)))
-        await node.linearize()
-        with (
-            patch("kvstore.store.statemachine.write_txn.CHANGES_MAX", 0),
-            patch("kvstore.registry.catalog.REBUILD_SLICE_INSTANCES", 2),
-            patch("kvstore.registry.catalog._read_everything", wraps=_read_everything) as reads,
-        ):
-            # Hold the first read's result, or the reload could end between two commits.
-            with patch.object(catalog, "_loaded") as held:
-                await put(node, b"other", b"")
-                await until_async(lambda: held.called)
-            await deregister(node, InstanceName(*PAYMENT, "payment-0"))
-            await put(node, b"other", b"")
-            await node.linearize()
-            if compacts:
-                request = rpc_pb2.CompactionRequest(revision=node.revision)
-                await node.write_async(CommandKind.COMPACT, request.SerializeToString())
-            catalog._loaded(*held.call_args.args)
-            await catalog.wait_in_sync()
-        assert reads.call_count == 1 + compacts
-        assert (catalog.instances, catalog.revision) == (29, node.revision)
 
 
 @pytest.mark.integration
@@ -314,12 +290,12 @@ async def test_revision_does_not_decrease_during_reload(tmp_path: Path) -> None:
             await put(node, b"other", b"%d" % number)
             before = catalog.revision
             assert before == node.revision
-            registry.changed(None)
+            open_gap(node)
             assert catalog.revision == before
             await catalog.wait_in_sync()
             assert catalog.revision == before
         # Two consecutive reloads do not lower the revision either.
-        registry.changed(None)
+        open_gap(node)
         assert catalog.revision == before
 
 

@@ -47,7 +47,7 @@ class ChangeIndex:
             self._floor = max(self._floor, self._indexes.pop(next(iter(self._indexes))))
 
     def advance_all(self, revision: int) -> None:
-        """Records that any topic may have changed."""
+        """Raises the index of every topic to `revision`, because earlier changes are unknown."""
         self._indexes.clear()
         self._floor = max(self._floor, revision)
         for waiters in self._waiting.values():

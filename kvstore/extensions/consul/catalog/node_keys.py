@@ -12,12 +12,11 @@ iteration, and `wait_ready` waits for that.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 from urllib.parse import unquote
 
 from kvstore.errors import NO_SPACE, EtcdError, detach
-from kvstore.extensions.consul.catalog.backlog import Backlog
 from kvstore.extensions.consul.catalog.nodes import TTL_PREFIX, ConsulNode, ttl_key
 from kvstore.extensions.consul.storage import Leases, submit
 from kvstore.frontends.grpc.interface import put_op
@@ -35,6 +34,7 @@ from kvstore.registry.interface import (
     permit_key,
     put_in_reserve,
 )
+from kvstore.store.member.interface import KeyChange
 from kvstore.store.member.interface import Member as MemberRecord
 from kvstore.store.statemachine import CommandKind
 
@@ -66,29 +66,27 @@ class NodeKeys:
         self.expired_event = asyncio.Event()
         """Set when a check is added to `expired`."""
         self._leases: dict[tuple[str, str], _Lease] = {}
-        self._revisions: dict[bytes, int] = {}
-        """The revision of each key that has been parsed."""
-        self._backlog: Backlog[bytes] = Backlog(self._parse)
-        """Keys waiting to be parsed."""
-        self._ready = self._backlog.drained
+        self._indexer = catalog.follow_table(
+            "consul nodes", CONSUL_CATALOG_PREFIX, self._apply, deferred=True
+        )
 
     @property
     def ready(self) -> bool:
         """Whether this copy reflects the catalog."""
-        return self._ready.is_set()
+        return self._indexer.ready
 
     async def wait_ready(self) -> None:
         """Waits until this copy reflects the catalog."""
-        await self._ready.wait()
+        await self._indexer.wait_ready()
 
     def try_settle(self) -> bool:
         """Parses the pending keys now, unless there are many. Returns whether none is left."""
-        return self._backlog.try_drain()
+        return self._indexer.try_catch_up()
 
     async def refresh(self) -> None:
         """Waits until this copy reflects everything that the member has applied."""
         await self._catalog.wait_in_sync()
-        await self._ready.wait()
+        await self._indexer.wait_ready()
 
     def with_id(self, node_id: str) -> Sequence[str]:
         """Returns the names of the nodes that were registered with this ID."""
@@ -98,32 +96,17 @@ class NodeKeys:
 
     async def run(self) -> None:
         """Keeps this copy current until canceled."""
-        await self._catalog.wait_ready()
-        self._catalog.subscribe_table(CONSUL_CATALOG_PREFIX, self._changed)
-        try:
-            self._changed(None)
-            await asyncio.Future()
-        finally:
-            self._catalog.unsubscribe_table(CONSUL_CATALOG_PREFIX, self._changed)
+        await self._indexer.run()
 
-    def _changed(self, changes: Mapping[bytes, int] | None) -> None:
-        """Queues changed keys for parsing. None means that any key may have changed."""
-        if changes is None:
-            keys = self._revisions.keys() | self._catalog.table(CONSUL_CATALOG_PREFIX).by_key.keys()
-            self._backlog.reset(keys, self._catalog.revision)
-        else:
-            self._backlog.add(changes)
-
-    def _parse(self, key: bytes, revision: int) -> None:
-        stored = self._catalog.table(CONSUL_CATALOG_PREFIX).by_key.get(key)
-        if stored is None:
-            self._delete(key, revision)
-        elif stored.revision != self._revisions.get(key):
-            self._put(key, stored)
+    def _apply(self, changes: Sequence[KeyChange]) -> None:
+        for key, revision, stored in changes:
+            if stored is None:
+                self._delete(key, revision)
+            else:
+                self._put(key, stored)
 
     def _put(self, key: bytes, stored: StoredKey) -> None:
         value, created, revision, _, lease = stored
-        self._revisions[key] = revision
         if key.startswith(NODES_PREFIX):
             name = node_of_key(key)
             self._set(name, ConsulNode.decode(name, value, created, revision), revision)
@@ -132,8 +115,6 @@ class NodeKeys:
             self._leases[_names(key)] = _Lease(lease, ttl_s)
 
     def _delete(self, key: bytes, revision: int) -> None:
-        if self._revisions.pop(key, None) is None:
-            return
         if key.startswith(NODES_PREFIX):
             self._set(node_of_key(key), None, revision)
         elif key.startswith(TTL_PREFIX):

@@ -7,7 +7,8 @@
 Invariants:
 
 1. A changed instance is indexed in the next event loop iteration. `settle` waits for that, so a
-   client sees what it has just registered.
+   client sees what it has just registered, and no response has the index of a change without
+   having all earlier ones.
 2. Only data visible to clients is compared. Other changes wake no blocking queries.
 3. Cached responses are invalidated before a topic advances. They also contain `ModifyIndex`, which
    alone advances no topic, so they have their own dependencies.
@@ -20,7 +21,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
-from kvstore.extensions.consul.catalog.backlog import Backlog
 from kvstore.extensions.consul.catalog.change_index import ChangeIndex, Topic
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
 from kvstore.extensions.consul.catalog.nodes import ConsulNode
@@ -40,7 +40,7 @@ from kvstore.extensions.consul.model.services import (
 )
 from kvstore.model.instances import Instance
 from kvstore.model.interface import DEFAULT_NAMESPACE, InstanceName
-from kvstore.registry.interface import Catalog, CatalogEntry, Delta, Subscription
+from kvstore.registry.interface import Catalog, CatalogEntry, Delta
 from kvstore.store.member.interface import Member as MemberRecord
 
 SERVICES: Final[Topic] = "services"
@@ -222,31 +222,29 @@ class ConsulView:
         """Instances with a TTL check or a deregistration timeout, for `checks.expiry`."""
         self.agent_managed: dict[InstanceName, None] = {}
         """Instances from definition files, to which `checks.expiry` applies their node's state."""
-        self._backlog: Backlog[InstanceName] = Backlog(self._index, is_slow=True)
-        """Instances waiting to be indexed. Decoding one with much metadata is slow."""
-        self._subscription: Subscription | None = None
+        self._indexer = catalog.follow(
+            "consul services", self._apply, deferred=True, on_gap=self._advance_all
+        )
+        """It is deferred, because decoding an instance with much metadata is slow."""
 
     def start(self) -> None:
-        """Subscribes to the catalog. The caller must also run `keys`."""
-        self._subscription = self._catalog.subscribe(self._on_catalog_change)
-        self._on_catalog_change(None)
+        """Starts following the catalog. The caller must also run `keys`."""
+        self._indexer.start()
 
     def stop(self) -> None:
-        """Unsubscribes from the catalog."""
-        if self._subscription is not None:
-            self._subscription.close()
+        """Stops following the catalog."""
+        self._indexer.stop()
 
     def try_settle(self) -> bool:
         """Indexes the pending changes now, unless there are many. Returns whether none is left."""
-        return self.keys.try_settle() and self._backlog.try_drain()
+        return self.keys.try_settle() and self._indexer.try_catch_up()
 
     async def settle(self) -> None:
         """Waits until every change applied before this call has been indexed."""
-        if self._backlog.drained.is_set() and self.keys.ready and self._catalog.ready:
-            return
-        await self._catalog.wait_ready()
-        await self.keys.wait_ready()
-        await self._backlog.drained.wait()
+        if not self.keys.ready:
+            await self.keys.wait_ready()
+        if not self._indexer.ready:
+            await self._indexer.wait_ready()
 
     # ---- queries -------------------------------------------------------------------------
 
@@ -334,23 +332,18 @@ class ConsulView:
 
     # ---- indexing ------------------------------------------------------------------------
 
-    def _on_catalog_change(self, deltas: Sequence[Delta] | None) -> None:
-        """Queues catalog changes for indexing. None means that anything may have changed."""
-        if deltas is None:
-            names = list(self._instances)
-            for service in self._catalog.services.values():
-                if service.name.namespace == DEFAULT_NAMESPACE:
-                    names += [entry.name for entry in service.entries.values()]
-            self._backlog.reset(names, self._catalog.revision)
-            self.change_index.advance_all(self._catalog.revision)
-        else:
-            self._backlog.add(
-                {x.name: x.revision for x in deltas if x.name.namespace == DEFAULT_NAMESPACE}
-            )
+    def _apply(self, deltas: Sequence[Delta]) -> None:
+        for delta in deltas:
+            name = delta.name
+            if name.namespace == DEFAULT_NAMESPACE:
+                self._index(name, delta.after, delta.revision)
 
-    def _index(self, name: InstanceName, revision: int) -> None:
+    def _advance_all(self) -> None:
+        """A client may have seen a state of the gap on another member, and must not block on it."""
+        self.change_index.advance_all(self._catalog.revision)
+
+    def _index(self, name: InstanceName, entry: CatalogEntry | None, revision: int) -> None:
         """Updates the indexes for one instance and advances the affected topics."""
-        entry = self._catalog.entry(name)
         now = entry.instance if entry is not None else None
         then = self._instances.get(name)
         if now is then:

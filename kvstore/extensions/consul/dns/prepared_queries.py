@@ -1,13 +1,13 @@
 """Resolves Consul prepared queries: `NAME.query.consul`.
 
-Clients create them through the Consul HTTP API. Each member watches their keys, so these names are
+Clients create them through the Consul HTTP API. Each member follows their keys, so these names are
 also served from memory.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 from kvstore.base.parsing.go_values import as_object, json_object
 from kvstore.extensions.consul.catalog.nodes import ConsulNode
@@ -15,12 +15,10 @@ from kvstore.extensions.consul.checks.states import checks_of
 from kvstore.extensions.consul.dns.node_dependencies import NodesDependency
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
-from kvstore.extensions.consul.key_cache import sync_keys
 from kvstore.extensions.consul.model.instance_data import consul_data, consul_status, node_of
 from kvstore.extensions.consul.model.prepared_queries import (
     CLIENT_NODE_ALIASES,
     QUERIES,
-    QUERIES_END,
     Query,
     QuerySelector,
     failover_order,
@@ -35,12 +33,10 @@ from kvstore.frontends.dns.interface import (
     ParsedName,
 )
 from kvstore.frontends.http.interface import address_of
-from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import Instance
 from kvstore.model.interface import DEFAULT_NAMESPACE, NODES_PREFIX, ServiceName, label_of
-from kvstore.pb.kv_pb2 import Event
 from kvstore.registry.interface import Catalog
-from kvstore.store.member.interface import Member
+from kvstore.store.member.interface import KeyChange, Member
 
 
 class PreparedQueries:
@@ -57,21 +53,22 @@ class PreparedQueries:
         """Incremented whenever a prepared query changes. 0 until the initial load."""
 
     async def run(self) -> None:
-        """Watches the store until canceled."""
-        await sync_keys(self._member, QUERIES, QUERIES_END, self._loaded, self._changed)
+        """Follows the store until canceled."""
+        await self._member.kv.follow(
+            "consul prepared queries", (QUERIES,), self._apply, on_ready=self._advance_version
+        ).run()
 
-    async def _loaded(self, kvs: Sequence[Any], _revision: int) -> None:
-        self._queries = {
-            kv.key: query async for kv in time_sliced(kvs) if (query := stored_query(kv.value))
-        }
-        self.version += 1
+    def _apply(self, changes: Sequence[KeyChange]) -> None:
+        for key, _, stored in changes:
+            query = None if stored is None else stored_query(stored.value)
+            if query is None:
+                self._queries.pop(key, None)
+            else:
+                self._queries[key] = query
+        if self.version:
+            self._advance_version()
 
-    def _changed(self, event: Event) -> None:
-        query = None if event.type == Event.DELETE else stored_query(event.kv.value)
-        if query is None:
-            self._queries.pop(event.kv.key, None)
-        else:
-            self._queries[event.kv.key] = query
+    def _advance_version(self) -> None:
         self.version += 1
 
     # ---- resolution ----------------------------------------------------------------------

@@ -4,8 +4,9 @@ Reading a key from the store takes three searches and their checksums. Here it i
 listing is a join of bytes. Changes are applied before any client gets a response, so the copy is
 always at the member's revision.
 
-The first request starts loading it. Until that is done, and if the data exceeds `INDEX_BYTES_MAX`,
-the methods return None, and the caller reads the store. They do not check permissions.
+The first request starts loading it. While its indexer is not ready, and if the data exceeds
+`INDEX_BYTES_MAX`, the methods return None, and the caller reads the store. They do not check
+permissions.
 
 Without the index, `kv-recurse-uncached` takes 2.3 times the CPU time on a two-core host.
 """
@@ -13,11 +14,11 @@ Without the index, `kv-recurse-uncached` takes 2.3 times the CPU time on a two-c
 from __future__ import annotations
 
 import asyncio
+import math
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.errors import EtcdError, detach
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.http.response import json_body
 from kvstore.extensions.consul.model.keys import (
@@ -28,7 +29,7 @@ from kvstore.extensions.consul.model.keys import (
     prefix_end,
     stored_value,
 )
-from kvstore.extensions.consul.storage import read_pages, read_values
+from kvstore.extensions.consul.storage import read_values
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.member.interface import Member
 from kvstore.store.statemachine import PUT, Change
@@ -36,7 +37,6 @@ from kvstore.store.statemachine.consul.records import DELAYS, LOCKS, SESSIONS
 
 _CHUNK_KEYS: Final = 1024
 _KEY_OVERHEAD_BYTES: Final = 400
-_RELOAD_S: Final = 1.0
 _TOO_LARGE: Final = b""
 
 
@@ -104,26 +104,30 @@ class KeyIndex:
     def __init__(self, member: Member, prefix: bytes) -> None:
         self._member = member
         self._prefix = prefix
-        self._prefixes = prefix, NOTES, LOCKS, DELAYS, SESSIONS
-        self._requested = asyncio.Event()
-        self._is_loaded = False
-        self._changed: set[bytes] | None = None
-        """While loading, the keys that have changed since it began."""
+        self._indexer = member.kv.follow_encoded(
+            "consul keys",
+            (prefix, NOTES, LOCKS, DELAYS, SESSIONS),
+            self._apply,
+            held_keys=lambda: list(self._pairs),
+        )
         self._pairs: dict[bytes, bytes] = {}
         """The encoded KeyValues, or `_TOO_LARGE`."""
         self._rows: dict[bytes, KeyRow] = {}
         self._sorted = SortedKeys()
         self._size = 0
-        self._reload_at = 0.0
+        self._may_load_at = math.inf
+        """The time from which a request starts the indexer."""
         self.rendered_bytes = 0
         """The total size of the JSON that `row` has rendered, as a measure of its work."""
 
     @property
     def ready(self) -> bool:
         """Whether the index is complete. If not, requests that it be loaded."""
-        if not self._is_loaded:
-            self._requested.set()
-        return self._is_loaded
+        if self._indexer.ready:
+            return True
+        if self._member.clock() >= self._may_load_at:
+            self._indexer.start()
+        return False
 
     def pair(self, key: bytes) -> bytes | None:
         """Returns a key's encoded KeyValue. None can also mean that it does not exist."""
@@ -150,10 +154,12 @@ class KeyIndex:
 
     def row(self, key: bytes) -> KeyRow | None:
         """Returns the same object until the value, its note or its lock changes."""
+        if not self.ready:
+            return None
         if (row := self._rows.get(key)) is not None:
             return row
         if key not in self._pairs:
-            return _ABSENT if self.ready else None
+            return _ABSENT
         if (stored := self.stored(key)) is None or (entry := stored.entry) is None:
             return None
         row = self._rows[key] = KeyRow(json_body(entry.to_json(), pretty=False), entry.modified)
@@ -168,46 +174,21 @@ class KeyIndex:
     # ---- following the store ---------------------------------------------------------------
 
     async def run(self) -> None:
-        """Loads the index when it is needed, until canceled."""
-        unsubscribe = self._member.kv.subscribe(self._apply, *self._prefixes)
+        """Lets requests load the index, until canceled."""
+        self._may_load_at = self._member.clock()
         try:
-            while await self._requested.wait():
-                if self._member.clock() >= self._reload_at:
-                    await self._load()
-                self._requested.clear()
+            await asyncio.Event().wait()
         finally:
-            unsubscribe()
-            self._drop(0)
+            self._drop(math.inf)
 
-    async def _load(self) -> None:
-        changed = self._changed = set()
-        try:
-            for prefix in self._prefixes:
-                async for _, kvs in read_pages(self._member, prefix):
-                    for kv in kvs:
-                        if kv.key not in changed:
-                            self._set(kv.key, kv.SerializeToString())
-                    if self._changed is not changed:
-                        return
-            self._is_loaded, self._changed = self._changed is changed, None
-        except EtcdError as error:
-            detach(error)
-            self._drop(_RELOAD_S)
-
-    def _apply(self, changes: Sequence[Change] | None) -> None:
-        if not self._is_loaded and self._changed is None:
-            return
-        if changes is None:
-            self._drop(_RELOAD_S)
-            return
+    def _apply(self, changes: Sequence[Change]) -> None:
         for change in changes:
-            if self._changed is not None:
-                self._changed.add(change.key)
             self._set(change.key, change.kv if change.kind == PUT else None)
+            if self._size > limits.INDEX_BYTES_MAX:
+                self._drop(limits.INDEX_RETRY_S)
+                return
 
     def _set(self, key: bytes, pair: bytes | None) -> None:
-        if not self._is_loaded and self._changed is None:
-            return
         before = self._pairs.pop(key, None)
         if pair is not None:
             pair = pair if len(pair) <= limits.INDEXED_PAIR_BYTES_MAX else _TOO_LARGE
@@ -222,13 +203,11 @@ class KeyIndex:
             if key.startswith(start):
                 self._rows.pop(self._prefix + key[len(start) :], None)
         self._size += _size_of(key, pair) - _size_of(key, before)
-        if self._size > limits.INDEX_BYTES_MAX:
-            self._drop(limits.INDEX_RETRY_S)
 
-    def _drop(self, reload_s: float) -> None:
-        self._is_loaded, self._changed = False, None
+    def _drop(self, retry_s: float) -> None:
+        self._indexer.stop()
         self._pairs, self._rows, self._sorted, self._size = {}, {}, SortedKeys(), 0
-        self._reload_at = max(self._reload_at, self._member.clock() + reload_s)
+        self._may_load_at = self._member.clock() + retry_s
 
 
 def _size_of(key: bytes, pair: bytes | None) -> int:

@@ -14,7 +14,7 @@ import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 
 from kvstore.base.async_interface import cancel_and_wait
 from kvstore.errors import EtcdError
@@ -22,13 +22,11 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import ALIVE
 from kvstore.extensions.consul.catalog.view import ConsulView, topic_of
 from kvstore.extensions.consul.checks.states import checks_of
-from kvstore.extensions.consul.key_cache import sync_keys
-from kvstore.extensions.consul.model.keys import prefix_end
 from kvstore.extensions.consul.storage import Leases
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.interface import ServerContext
-from kvstore.pb.kv_pb2 import Event
-from kvstore.registry.interface import PRINCIPAL
+from kvstore.registry.interface import PRINCIPAL, StoredKey
+from kvstore.store.member.interface import KeyChange
 from kvstore.store.statemachine import MEMBER
 from kvstore.store.statemachine.consul.records import SESSIONS, Session
 
@@ -76,29 +74,21 @@ class SessionChecks:
 
     async def run(self) -> None:
         """Monitors the sessions until canceled."""
-        PRINCIPAL.set(MEMBER)
         try:
-            await sync_keys(
-                self._member, SESSIONS, prefix_end(SESSIONS), self._loaded, self._changed
-            )
+            await self._member.kv.follow("consul sessions", (SESSIONS,), self._apply).run()
         finally:
             await cancel_and_wait(*self._monitors.values())
 
-    async def _loaded(self, found: Sequence[Any], _revision: int) -> None:
-        for key in list(self._monitors):
+    def _apply(self, changes: Sequence[KeyChange]) -> None:
+        for key, _, stored in changes:
             self._stop(key)
-        for kv in found:
-            self._start(kv)
+            if stored is not None:
+                self._start(key, stored)
 
-    def _changed(self, event: Event) -> None:
-        self._stop(event.kv.key)
-        if event.type == Event.PUT:
-            self._start(event.kv)
-
-    def _start(self, kv: Any) -> None:
-        session = Session.read(kv.value)
-        if session is not None and kv.lease and _depends_on_catalog(session):
-            self._monitors[kv.key] = asyncio.create_task(self._monitor(session, kv.lease))
+    def _start(self, key: bytes, stored: StoredKey) -> None:
+        session = Session.read(stored.value)
+        if session is not None and stored.lease and _depends_on_catalog(session):
+            self._monitors[key] = asyncio.create_task(self._monitor(session, stored.lease))
 
     def _stop(self, key: bytes) -> None:
         if task := self._monitors.pop(key, None):
@@ -106,6 +96,7 @@ class SessionChecks:
 
     async def _monitor(self, session: Session, lease: int) -> None:
         """Waits for the session to fail, then revokes its lease."""
+        PRINCIPAL.set(MEMBER)
         failure = ""
         while not self._view.change_index.closed:
             try:

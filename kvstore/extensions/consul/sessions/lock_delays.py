@@ -32,7 +32,7 @@ class LockDelays:
         self._member = member
         self._timers: dict[bytes, tuple[LostLock, float]] = {}
         """Each key's latest delay, and its end on the member's monotonic clock."""
-        member.kv.subscribe(self._on_applied)
+        member.kv.subscribe_to_lost_locks(self._start)
 
     async def run(self) -> None:
         """Enables the records for locks that an earlier version has granted without them."""
@@ -56,10 +56,6 @@ class LockDelays:
             return False
         lost, ends_at = timer
         return self._member.clock() < ends_at and (record is not None or not lost.is_stored)
-
-    def _on_applied(self, _changes: object) -> None:
-        for lost in self._member.machine.lost_locks:
-            self._start(lost)
 
     def _start(self, lost: LostLock) -> None:
         if lost.key not in self._timers or self._timers[lost.key][0].revision < lost.revision:

@@ -28,7 +28,12 @@ class QuotaComponents:
 
     async def open(self) -> None:
         """Waits until all clients and plans are loaded."""
-        await self._index_sync.read()
+        self._index_sync.indexer.start()
+        try:
+            await self._index_sync.indexer.wait_ready()
+        except BaseException:  # the caller has been canceled, and discards these components
+            self._index_sync.indexer.stop()
+            raise
 
     def _changed(self, key: bytes) -> None:
         self.authorizer.changed(key)
@@ -38,7 +43,7 @@ class QuotaComponents:
 
     async def close(self) -> None:
         """Returns unused allowance and persists the usage counters."""
-        await self._index_sync.close()
+        self._index_sync.indexer.stop()
         await self.grant_client.close()
         await self.usage_recorder.close()
         await self.grant_server.close()

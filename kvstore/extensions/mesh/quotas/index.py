@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import NamedTuple
 
 from kvstore.extensions.mesh.quotas.names import (
     CLIENTS_PREFIX,
     PLANS_PREFIX,
-    client_key,
-    plan_key,
     read_client_name,
     read_plan_name,
 )
@@ -34,16 +31,6 @@ class PlanIndex:
         self.holders: dict[bytes, Holder] = {}
         """Keyed by the SHA-256 digest of the API key."""
         self.problems: dict[bytes, str] = {}
-
-    def replace_with(self, other: PlanIndex) -> None:
-        """Takes over the contents of another index, which must not be used afterward."""
-        self.plans, self.clients = other.plans, other.clients
-        self.holders, self.problems = other.holders, other.problems
-
-    def keys(self) -> Iterator[bytes]:
-        """Yields the store keys of all indexed plans and clients."""
-        yield from map(plan_key, self.plans)
-        yield from map(client_key, self.clients)
 
     def put(self, key: bytes, value: bytes | None) -> None:
         """Applies a change to a store key. A `value` of None deletes it. Unrelated keys are

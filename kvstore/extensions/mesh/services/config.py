@@ -15,6 +15,7 @@ from kvstore.extensions.mesh.names import DOMAIN, Scope
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, USAGE_PREFIX
 from kvstore.model.interface import ADDRESSES_PREFIX, MESH_PREFIX, service_of_key
 from kvstore.registry.interface import Catalog, TableSpec
+from kvstore.store.member.interface import Indexer, KeyChange
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.config_cache import ConfigCache, ConfigSnapshot
@@ -45,10 +46,12 @@ class MeshConfigSource:
         self._snapshot: ConfigSnapshot | None = None
         self._load_task: asyncio.Task[None] | None = None
 
-    def subscribe(self, callback: Callable[[], None]) -> None:
-        """Registers `callback` to be called whenever the configuration may have changed. It must
-        only schedule work."""
-        self._catalog.subscribe_table(MESH_PREFIX, lambda _changes: callback())
+    def follow(self, name: str, on_change: Callable[[], None]) -> Indexer[KeyChange]:
+        """Returns an indexer that calls `on_change` when `snapshot` has a new revision. The caller
+        must start it, and `on_change` must only schedule work."""
+        return self._catalog.follow_table(
+            name, MESH_PREFIX, lambda _changes: on_change(), on_gap=on_change
+        )
 
     async def snapshot(self) -> ConfigSnapshot:
         """Returns the current configuration snapshot. The same object is returned until something

@@ -44,7 +44,7 @@ class MeshPolicyWatch:
         self._catalog = catalog
         self._config = config
         self._changed = asyncio.Event()
-        config.subscribe(self._notify)
+        config.follow("mesh call policies", self._notify).start()
 
     def _notify(self) -> None:
         """Wakes all waiters. The event stays set and is replaced with a new one."""

@@ -76,13 +76,17 @@ class XdsServer:
         sharing. None means all of the client's resources."""
         self._outlines = _Outlines(catalog)
         self._rollout = MtlsRollout(self._reload_config)
-        catalog.subscribe(self._catalog_changed)
+        self._indexer = catalog.follow(
+            "xds endpoints", self._catalog_changed, on_ready=self._recheck_acks
+        )
+        self._indexer.start()
         catalog.vacant.listeners.append(self._vacant_changed)
-        config.subscribe(self._reload_config)
+        config.follow("xds configuration", self._reload_config).start()
 
     async def open(self) -> None:
         """Waits until the configuration is loaded and clients can be served."""
         await self._catalog.vacant.load()
+        await self._indexer.wait_ready()
         while self._translation is None:
             self._reload_config()
             assert self._reading is not None
@@ -115,6 +119,11 @@ class XdsServer:
         """The store revision that the resources reflect."""
         return self._catalog.revision
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether some changes of instances have yet to invalidate their resources."""
+        return not self._indexer.ready
+
     def own(self, client: XdsClient) -> Sequence[Reference]:
         """Returns the listeners that a client receives without naming them."""
         assert self._translation is not None
@@ -122,17 +131,13 @@ class XdsServer:
 
     # ---- changes -------------------------------------------------------------------------------
 
-    def _catalog_changed(self, deltas: Sequence[Delta] | None) -> None:
+    def _catalog_changed(self, deltas: Sequence[Delta]) -> None:
         """Invalidates resources after instances change. The rebuild is deferred, because the
         catalog calls this during an update."""
-        if deltas is None:
-            self._outlines = _Outlines(self._catalog)
-            self._translate()  # the catalog has rebuilt its service table
-        else:
-            names = {delta.name.of for delta in deltas}
-            subscribed = {name for name in names if self.cache.has_dependents(name)}
-            self.cache.services_changed(names, self._outlines.changed(deltas, subscribed))
-            self.schedule()
+        names = {delta.name.of for delta in deltas}
+        subscribed = {name for name in names if self.cache.has_dependents(name)}
+        self.cache.services_changed(names, self._outlines.changed(deltas, subscribed))
+        self.schedule()
 
     def _vacant_changed(self, names: Collection[ServiceName]) -> None:
         if self._translation is not None:
@@ -215,13 +220,17 @@ class XdsServer:
                 if perf_counter() > (deadline if self.cache.is_urgent else low_priority_deadline):
                     break
                 notified += self.cache.work()
-            if self.cache.is_idle and self._ack_tracker.is_waiting:
-                # A client that was sent nothing will never ACK, so recheck the waiters.
-                self._ack_tracker.update_all()
+            if self.cache.is_idle:
+                self._recheck_acks()
         finally:
             self.schedule()
 
     # ---- acknowledgments -----------------------------------------------------------------------
+
+    def _recheck_acks(self) -> None:
+        """A client that was sent nothing will never ACK, so those that wait for it check again."""
+        if self._ack_tracker.is_waiting:
+            self._ack_tracker.update_all()
 
     def endpoint_subscribers(self, service: ServiceName) -> Iterable[EndpointSubscriber]:
         """Returns the clients that receive a service's endpoints."""

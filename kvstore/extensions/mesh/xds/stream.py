@@ -84,6 +84,10 @@ class StreamHost(Protocol):
     def revision(self) -> int:
         """The store revision that the resources reflect."""
 
+    @property
+    def is_behind(self) -> bool:
+        """Whether some changes of instances have yet to invalidate their resources."""
+
     def own(self, client: XdsClient) -> Iterable[Reference]:
         """Returns the listeners that a client receives without naming them."""
 
@@ -524,7 +528,7 @@ class XdsStream:
     def has_acked_endpoints(self, service: ServiceName) -> bool:
         """Returns whether the client has ACKed a service's latest endpoints."""
         state = self.session.states[ResourceType.ENDPOINTS]
-        return all(
+        return not self._member.is_behind and all(
             not entry.is_stale and state.acked.get(entry.reference.name) == entry.version
             for entry in self._endpoints_of(service)
         )

@@ -23,8 +23,8 @@ from kvstore.extensions.zookeeper.bridge.registrar import Registrar
 from kvstore.extensions.zookeeper.model import DUBBO_PATH
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.registry.interface import Catalog, Delta
-from kvstore.store.member.interface import Member
-from kvstore.store.statemachine.znodes import NodeEvent
+from kvstore.store.member.interface import KeyChange, Member
+from kvstore.store.statemachine.znodes import Keys, parent_of
 
 _LOG = logging.getLogger(__name__)
 _FOLLOWER_DELAY_S: Final = 0.5
@@ -38,7 +38,19 @@ class Bridge:
 
     def __init__(self, member: Member, catalog: Catalog, tree: Tree, services_path: str) -> None:
         self._access = BridgeAccess(tree.prefix)
-        self._context = BridgeContext(member, catalog, tree, services_path, self._current_access)
+        self._nodes = member.kv.follow(
+            "zookeeper bridge nodes", _prefixes(tree.keys, services_path), self._nodes_changed
+        )
+        self._instances = catalog.follow("zookeeper bridge instances", self._instances_changed)
+        self._context = BridgeContext(
+            member,
+            catalog,
+            tree,
+            services_path,
+            self._current_access,
+            lambda: self._nodes.revision,
+            self._wait_scheduled,
+        )
         registrar = Registrar(self._context)
         self.ownership = Ownership(self._context, registrar.owns)
         self._publisher = Publisher(self._context, self.ownership)
@@ -47,39 +59,34 @@ class Bridge:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Reconciles in the background."""
-        unsubscribe = self._context.tree.subscribe(self._nodes_changed, self._is_relevant)
-        subscription = self._context.catalog.subscribe(self._instances_changed)
-        self._reload()
+        self._nodes.start()
+        self._instances.start()
         tasks = [asyncio.create_task(self._run(each)) for each in self._reconcilers]
         try:
             yield
         finally:
-            unsubscribe()
-            subscription.close()
+            self._nodes.stop()
+            self._instances.stop()
             await cancel_and_wait(*tasks)
 
     def _reload(self) -> None:
         for reconciler in self._reconcilers:
             reconciler.reload()
 
-    def _is_relevant(self, path: str) -> bool:
-        """Includes the ancestors of the services, whose deletion can unblock a rejected node."""
-        base = self._context.services_path
-        return path.startswith((base, DUBBO_PATH)) or base.startswith(path)
+    def _nodes_changed(self, changes: Sequence[KeyChange]) -> None:
+        keys = self._context.tree.keys
+        paths = [path for each in changes if (path := keys.path_of(each.key)) is not None]
+        for reconciler in self._reconcilers:
+            reconciler.nodes_changed(paths)
 
-    def _nodes_changed(self, events: Sequence[NodeEvent] | None) -> None:
-        if events is None:
-            self._reload()
-        else:
-            for reconciler in self._reconcilers:
-                reconciler.nodes_changed(events)
+    def _instances_changed(self, deltas: Sequence[Delta]) -> None:
+        for reconciler in self._reconcilers:
+            reconciler.instances_changed(deltas)
 
-    def _instances_changed(self, deltas: Sequence[Delta] | None) -> None:
-        if deltas is None:
-            self._reload()
-        else:
-            for reconciler in self._reconcilers:
-                reconciler.instances_changed(deltas)
+    async def _wait_scheduled(self) -> None:
+        await self._nodes.wait_ready()
+        await self._context.catalog.wait_in_sync()
+        await self._instances.wait_ready()
 
     def _current_access(self) -> BridgeAccess:
         if self._access.update(self._context.node.users.state):
@@ -102,6 +109,7 @@ class Bridge:
                 await context.tree.ready()
                 # A lagging member would otherwise redo changes that have since been undone.
                 await context.catalog.catch_up()
+                await self._wait_scheduled()
                 await reconciler.reconcile()
             except EtcdError as error:
                 if error.message != logged:
@@ -116,3 +124,18 @@ class Bridge:
                 continue
             await asyncio.sleep(_RETRY_S)
             reconciler.wakeup.set()
+
+
+def _prefixes(keys: Keys, services_path: str) -> list[bytes]:
+    """Returns the key prefixes of the nodes that concern the bridge: the directories and instances
+    of both layouts, and the ancestors of the services, whose deletion can unblock a node."""
+    prefixes = [
+        keys.descendants(services_path, 1),
+        keys.descendants(services_path, 2),
+        keys.descendants(DUBBO_PATH, 3),
+    ]
+    path = services_path.rstrip("/") or "/"
+    while path != "/":
+        prefixes.append(keys.node(path))
+        path = parent_of(path)
+    return prefixes

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, NamedTuple
 
-from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper.bridge.access import BridgeAccess
-from kvstore.extensions.zookeeper.model import DUBBO_PATH
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.model.interface import InstanceName
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
@@ -38,6 +36,10 @@ class BridgeContext(NamedTuple):
     services_path: str
     access: Callable[[], BridgeAccess]
     """Returns the current permissions. If they have changed, it first schedules a reload."""
+    indexed_revision: Callable[[], int]
+    """Returns the revision up to which the changed nodes have been scheduled."""
+    wait_scheduled: Callable[[], Awaitable[None]]
+    """Waits until every change that this member has applied has been scheduled."""
 
     async def get_nodes(self, paths: Iterable[str]) -> dict[str, Znode | None]:
         """Reads nodes at one revision."""
@@ -58,14 +60,11 @@ class BridgeContext(NamedTuple):
         await self.node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
         return path
 
-    async def instance_paths(self, *, dubbo: bool) -> list[str]:
-        """Lists the nodes in Curator's layout and, with `dubbo`, Dubbo's provider nodes."""
+    async def instance_paths(self) -> list[str]:
+        """Lists the nodes in Curator's layout."""
 
         def reading(tree: TreeView) -> Job[list[str]]:
             parents = yield from _children(tree, self.services_path)
-            if dubbo:
-                interfaces = yield from _children(tree, DUBBO_PATH)
-                parents += [f"{interface}/providers" for interface in interfaces]
             paths: list[str] = []
             for parent in parents:
                 paths += yield from _children(tree, parent)
@@ -82,27 +81,18 @@ class Reconciler:
         self._context = context
         self._catalog = context.catalog
         self.wakeup = asyncio.Event()
-        self._stale = True
+        self._stale = False
         self._dirty_paths: set[str] = set()
         self._dirty_names: set[InstanceName] = set()
 
     def reload(self) -> None:
-        """Schedules a comparison of all nodes and instances."""
+        """Schedules a new evaluation of all nodes and instances, because the rules have changed."""
         self._stale = True
         self.wakeup.set()
 
     def _schedule(self, paths: Iterable[str]) -> None:
         self._dirty_paths.update(paths)
         self.wakeup.set()
-
-    async def _scan_nodes(self, *, dubbo: bool) -> None:
-        """Begins that comparison by scheduling all nodes."""
-        self._stale = False
-        try:
-            self._dirty_paths.update(await self._context.instance_paths(dubbo=dubbo))
-        except EtcdError:
-            self._stale = True
-            raise
 
 
 def _children(tree: TreeView, path: str) -> Job[list[str]]:

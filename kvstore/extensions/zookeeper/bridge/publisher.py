@@ -37,8 +37,6 @@ from kvstore.store.statemachine.znodes import (
     Create,
     CreateMode,
     Delete,
-    EventType,
-    NodeEvent,
     Operation,
     SetData,
     Znode,
@@ -102,17 +100,15 @@ class Publisher(Reconciler):
         if any(owner_of(name) != owner for name, owner in owners):
             self.reload()
 
-    def nodes_changed(self, events: Sequence[NodeEvent]) -> None:
+    def nodes_changed(self, paths: Sequence[str]) -> None:
         """Schedules the changed nodes."""
-        for kind, path, _ in events:
-            if kind == EventType.CHILDREN_CHANGED:
-                continue
+        for path in paths:
             if path.startswith(self._base) and path.count("/") == self._base.count("/") + 1:
                 self._schedule([path])
             elif parent_of(path) == parent_of(self._base):
                 self._dirty_directories.add(path)
                 self.wakeup.set()
-            if kind == EventType.DELETED and self._rejected:
+            if self._rejected:
                 below = [each for each in self._rejected if each.startswith(f"{path}/")]
                 self._schedule(below)
 
@@ -143,21 +139,32 @@ class Publisher(Reconciler):
                     raise
 
     async def _scan(self) -> None:
-        await self._scan_nodes(dubbo=False)
+        """Schedules all nodes and all healthy instances."""
+        self._stale = False
+        try:
+            self._dirty_paths.update(await self._context.instance_paths())
+        except EtcdError:
+            self._stale = True
+            raise
         self._dotted_names.clear()
-        for service in {*self._catalog.services, *self._services}:
-            self._dirty_names.update(each.name for each in self._catalog.entries(service))
-            if (healthy := self._services.get(service)) is not None:
-                self._dirty_names.update(each.name for each in healthy.by_id.values())
+        for healthy in list(self._services.values()):
+            self._dirty_names.update(each.name for each in healthy.by_id.values())
             await asyncio.sleep(0)
 
     async def _update_desired(self) -> None:
         """Applies all catalog changes up to the moment at which it returns."""
+        await self._context.wait_scheduled()
         while self._dirty_names:
-            for name in take(self._dirty_names):
-                self._update_instance(name)
+            names = take(self._dirty_names)
+            try:
+                for name in names:
+                    self._update_instance(name)
+            except Exception:
+                self._dirty_names.update(names)
+                raise
             if self._dirty_names:
                 await asyncio.sleep(0)
+                await self._context.wait_scheduled()
 
     def _update_instance(self, name: InstanceName) -> None:
         entry = self._catalog.entry(name)
@@ -208,7 +215,6 @@ class Publisher(Reconciler):
         ancestors = {ancestor for path in paths for ancestor in _ancestors(path)}
         nodes = await self._context.get_nodes(["/", *paths, *ancestors])
         # The catalog must be at least as new as the nodes, which another member may have written.
-        await self._catalog.wait_in_sync()
         await self._update_desired()
         self._context.access()
         self.check_names()

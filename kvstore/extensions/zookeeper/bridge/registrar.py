@@ -12,7 +12,7 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.errors import NO_SPACE, EtcdError
+from kvstore.errors import NO_SPACE
 from kvstore.extensions.zookeeper.bridge.nodes import (
     BATCH_BYTES,
     BridgeContext,
@@ -32,7 +32,7 @@ from kvstore.registry.interface import (
     deregistered,
 )
 from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem
-from kvstore.store.statemachine.znodes import EventType, NodeEvent, Znode
+from kvstore.store.statemachine.znodes import Znode
 
 _LOG = logging.getLogger(__name__)
 _FIELD: Final = "zookeeper_tree"
@@ -61,12 +61,11 @@ class Registrar(Reconciler):
             return False
         return entry.instance.extra.get(_FIELD) in self._markers
 
-    def nodes_changed(self, events: Sequence[NodeEvent]) -> None:
+    def nodes_changed(self, paths: Sequence[str]) -> None:
         """Schedules the changed nodes."""
-        base = self._context.services_path
-        for event in events:
-            if event.type != EventType.CHILDREN_CHANGED and is_instance_path(event.path, base):
-                self._schedule([event.path])
+        for path in paths:
+            if is_instance_path(path, self._context.services_path):
+                self._schedule([path])
 
     def instances_changed(self, deltas: Sequence[Delta]) -> None:
         """Schedules the changed instances that have a node or should have one."""
@@ -78,9 +77,10 @@ class Registrar(Reconciler):
     async def reconcile(self) -> None:
         """Processes the scheduled changes. After an EtcdError, the rest remains scheduled."""
         # The nodes are known up to this revision once the paths that are dirty now have been read.
-        revision = self._context.tree.revision
+        revision = self._context.indexed_revision()
         if self._stale:
-            await self._scan()
+            self._stale = False
+            self._dirty_paths.update(self._names, self._logged)
         paths = set(self._dirty_paths)
         while paths:
             await self._read(take(paths))
@@ -101,19 +101,11 @@ class Registrar(Reconciler):
         await self._submit([each for each in items if not each.value])
         await self._submit([each for each in items if each.value])
 
-    async def _scan(self) -> None:
-        await self._scan_nodes(dubbo=True)
-        self._dirty_paths.update(self._names, self._logged)
-        for service in list(self._catalog.services):
-            entries = self._catalog.entries(service)
-            self._dirty_names.update(each.name for each in entries if _FIELD_BYTES in each.value)
-            await asyncio.sleep(0)
-
     async def _read(self, paths: list[str]) -> None:
         self._dirty_paths.difference_update(paths)
         try:
             nodes = await self._context.get_nodes(paths)
-        except EtcdError:
+        except Exception:
             self._dirty_paths.update(paths)
             raise
         for path in paths:

@@ -239,9 +239,11 @@ async def test_an_expired_instance_never_passes_while_it_reports_a_problem(tmp_p
             await api.register("one", Check={"TTL": "2s", "Status": "passing"})
         await asyncio.sleep(4)
         seen = []
-        registry.catalog.subscribe(
-            lambda deltas: seen.extend(each.after.instance.status for each in deltas)
-        )
+        registry.catalog.follow(
+            "test",
+            lambda deltas: seen.extend(each.after.instance.status for each in deltas),
+            events_only=True,
+        ).start()
         with patch.object(writer, "submit", slowly):
             await (native() if native else api.put(f"agent/check/{request_}/service:one"))
         await asyncio.sleep(1.5)

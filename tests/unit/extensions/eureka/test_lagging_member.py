@@ -72,9 +72,11 @@ async def test_an_expired_instance_is_not_up_while_it_registers_as_starting(tmp_
         seen = []
         async with lagging(follower):
             await client.post(record(host="other"), member=ahead)
-            leader.catalog.subscribe(
-                lambda deltas: seen.extend(each.after.instance.status.value for each in deltas)
-            )
+            leader.catalog.follow(
+                "test",
+                lambda deltas: seen.extend(each.after.instance.status.value for each in deltas),
+                events_only=True,
+            ).start()
             again = record(host="one", leaseInfo=lease, status="STARTING")
             registration = asyncio.create_task(client.post(again, member=behind))
             await asyncio.sleep(1)

@@ -17,39 +17,34 @@ from kvstore.extensions.eureka.formats import JSON
 from kvstore.extensions.eureka.lists import ListCache, ListVariant
 from kvstore.extensions.eureka.registry_view import WINDOW_S, ChangeTracker
 from kvstore.model.instances import Instance, Reason, Status, encode
-from kvstore.model.names import InstanceName, ServiceName
+from kvstore.model.names import InstanceName
 from kvstore.registry.catalog import (
     Catalog,
     CatalogEntry,
     Delta,
-    DeltaCallback,
     Service,
-    Subscription,
 )
 from kvstore.registry.response_cache import ResponseCache
 from kvstore.store.member.users import UserPermissions
 from kvstore.store.statemachine.auth.permissions import KeyRanges
 from tests.support.event_loops import on_loop
+from tests.support.fake_catalog import FollowedCatalog
 from tests.support.time_limits import within_s
 from tests.unit.extensions.eureka.eureka import ClientCache
 
 
-class FakeCatalog:
+class FakeCatalog(FollowedCatalog):
     """A fake catalog and clock."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.now = 0.0
         self.revision = 1
         self.ready = True
         self.responses = ResponseCache()
-        self.services: dict[ServiceName, Service] = {}
-        self._subscriptions: dict[Subscription, None] = {}
 
     def clock(self) -> float:
         return self.now
-
-    def subscribe(self, callback: DeltaCallback) -> Subscription:
-        return Subscription(callback, self._subscriptions)
 
     def entry(self, name: InstanceName) -> CatalogEntry | None:
         service = self.services.get(name.of)
@@ -62,22 +57,14 @@ class FakeCatalog:
         service = self.services.setdefault(name.of, Service(name.of))
         before = service.entries.get(name.id)
         service.entries[name.id] = after
-        self._notify(Delta(self.revision, before, after, None))
+        self.publish(Delta(self.revision, before, after, None))
 
     def delete(self, name: InstanceName) -> None:
         self.revision += 1
         before = self.services[name.of].entries.pop(name.id)
         if not self.services[name.of].entries:
             del self.services[name.of]
-        self._notify(Delta(self.revision, before, None, Reason("deregistered")))
-
-    def _notify(self, delta: Delta) -> None:
-        for subscription in self._subscriptions:
-            subscription.callback([delta])
-
-    def notify_reload(self) -> None:
-        for subscription in self._subscriptions:
-            subscription.callback(None)
+        self.publish(Delta(self.revision, before, None, Reason("deregistered")))
 
     def start(self) -> ListCache:
         """Returns the list cache of a newly started member."""
@@ -139,7 +126,7 @@ async def test_client_caches_converge(seed: int, monkeypatch: pytest.MonkeyPatch
             else:
                 fake.delete(requested.name)
         if step > 130 and rng.random() < 0.05:
-            fake.notify_reload()
+            fake.close_gap()
         if step == 120:
             # One member restarts and loses its change log; the other retains it.
             members[0] = fake.start()
@@ -202,6 +189,21 @@ async def test_change_log_overflow(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @on_loop
+async def test_changes_without_a_reader_stop_the_indexer(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.extensions.eureka.registry_view.CHANGES_MAX", 4)
+    fake = FakeCatalog()
+    fake.put(instance(0, 0))
+    client = DirectClientCache(fake.start())
+    await client.fetch()
+    for number in range(9):
+        fake.put(instance(1, number))
+    assert not fake.indexers.running
+    fake.delete(instance(0, 0).name)
+    await client.fetch()
+    assert client.seen == fake.expected
+
+
+@on_loop
 async def test_list_too_large_for_the_shared_cache_is_built_once() -> None:
     fake = FakeCatalog()
     lists, variant = fake.start(), ListVariant(JSON, False, None)
@@ -252,7 +254,7 @@ async def test_counts_and_vips_follow_changes(monkeypatch: pytest.MonkeyPatch) -
             vips = rng.choice(("x, Shared", "x"))
             fake.put(changed._replace(extra={"eureka": {"vipAddress": vips}}))
         if rng.random() < 0.2:
-            fake.notify_reload()
+            fake.close_gap()
         readable = [i for s in fake.services.values() for i in s.instances() if i.service != "app2"]
         counts = sorted(Counter(each.status for each in readable).items())
         delta = json.loads((await lists.applications(user, is_delta=True)).data)["applications"]

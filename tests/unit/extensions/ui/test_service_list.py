@@ -12,10 +12,11 @@ from kvstore.extensions.ui.service_list import ServiceList
 from kvstore.frontends.http import time_slicing
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import ServiceName
-from kvstore.registry.catalog import Catalog, CatalogEntry
+from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
 from kvstore.store.member.users import UserPermissions
 from kvstore.store.statemachine.auth.permissions import KeyRanges
 from tests.support.event_loops import on_loop
+from tests.support.fake_catalog import FollowedCatalog
 
 pytestmark = pytest.mark.patches
 
@@ -28,13 +29,13 @@ class Service:
         self.entries = {entry.name.id: entry}
 
 
-class FakeCatalog:
+class FakeCatalog(FollowedCatalog):
     """The part of a catalog that the service list reads."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.revision = 10
         self.self_preservation: dict[Any, Any] = {}
-        self.services: dict[ServiceName, Service] = {}
         for name in NAMES:
             self.put(name, "1")
 
@@ -42,16 +43,14 @@ class FakeCatalog:
         instance = Instance(*name, id="i", address="h", ports={"main": 1}, version=version)
         entry = CatalogEntry(instance.name, encode(instance), self.revision, 0, self.revision)
         self.services[name] = Service(entry)
+        self.publish(Delta(self.revision, None, entry, None))
+
+    def remove(self, name: ServiceName) -> None:
+        (entry,) = self.services.pop(name).entries.values()
+        self.publish(Delta(self.revision, entry, None, None))
 
     def service(self, name: ServiceName) -> Service | None:
         return self.services.get(name)
-
-    def subscribe(self, callback: Any) -> Any:
-        self.callback = callback
-        return self
-
-    def close(self) -> None:
-        pass
 
     async def wait_ready(self) -> None:
         pass
@@ -81,16 +80,15 @@ async def test_change_during_refresh_is_reported(catalog: FakeCatalog) -> None:
     service_list = ServiceList(cast("Catalog", catalog))
     await service_list.rows()
     catalog.revision = 11
-    catalog.callback(None)
+    for name in NAMES:
+        catalog.put(name, "1")
     pending = asyncio.ensure_future(service_list.rows())
     for _ in range(3):
         await asyncio.sleep(0)
     catalog.revision = 12
     gone, changed = NAMES[-2:]
-    deltas = [next(iter(catalog.services[each].entries.values())) for each in (gone, changed)]
-    del catalog.services[gone]
+    catalog.remove(gone)
     catalog.put(changed, "2")
-    catalog.callback(deltas)
     await pending
     # This client received everything up to revision 11 from another member.
     changes = await service_list.changes_since(11)
@@ -117,8 +115,7 @@ async def test_user_list_follows_changes_and_revocation(catalog: FakeCatalog) ->
     added = ServiceName("default", "a")
     for name in (added, NAMES[1], NAMES[3]):
         catalog.put(name, "2")
-    del catalog.services[NAMES[0]]
-    catalog.callback(None)
+    catalog.remove(NAMES[0])
     rows = await service_list.rows(lambda: user)
     assert [each.name for each in rows] == [added, NAMES[1]]
     assert rows == (await service_list.rows())[:2]

@@ -1,4 +1,4 @@
-"""An error in a subscriber is contained, unless the store has failed."""
+"""An error in the listener is contained, unless the store has failed."""
 
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -11,10 +11,9 @@ from kvstore.store.storage.errors import StorageError
 
 def test_only_a_store_failure_stops_the_delivery_of_events() -> None:
     machine = SimpleNamespace(settle=Mock(side_effect=[None, StorageError("the disk is full")]))
-    tree, later = Tree(SimpleNamespace(revision=1, machine=machine), b"/zookeeper/"), Mock()
-    tree.subscribe(Mock(side_effect=[ValueError("a bug"), StorageError("the disk is full")]))
-    tree.subscribe(later)
-    tree._notify([])
+    errors = [ValueError("a bug"), StorageError("the disk is full")]
+    listener = Mock(nodes_changed=Mock(side_effect=errors))
+    tree = Tree(SimpleNamespace(kv=Mock(), machine=machine), b"/zookeeper/", listener)
+    tree._notify(listener, [])
     with pytest.raises(StorageError):
-        tree._notify([])
-    later.assert_called_once_with([])
+        tree._notify(listener, [])

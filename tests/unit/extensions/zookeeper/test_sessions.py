@@ -27,10 +27,11 @@ from kvstore.store.statemachine.znodes import (
 )
 from kvstore.store.statemachine.znodes.payloads import encode_writes
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.support.zookeeper import frames as zk
 from tests.unit.extensions.zookeeper.sessions import PREFIX, FakeClient, event_of, serving
-from tests.unit.store.member.nodes import forget_logs
+from tests.unit.store.member.nodes import forget_logs, slice_finely
 
 
 @pytest.mark.patches
@@ -70,7 +71,7 @@ async def test_a_response_precedes_the_events_of_later_writes_in_its_commit(
         await client.call(zk.add_persistent_watch("/", recursive=True))
         if replayed:
             monkeypatch.setattr(write_txn, "CHANGES_MAX", 1)
-            monkeypatch.setattr("kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES", 1)
+            slice_finely(monkeypatch)
         for number, flags in enumerate((0, -1), 2):
             first.pipeline(zk.create(f"/before{number}"))
             client.pipeline(zk.create("/own", flags=flags))
@@ -243,17 +244,20 @@ async def test_a_large_commit_at_the_end_of_a_replay_is_published_once(
         tree, client = server.tree, await FakeClient(server).connect()
         await client.call(zk.add_persistent_watch("/", recursive=True))
         monkeypatch.setattr(write_txn, "CHANGES_MAX", 1)
-        monkeypatch.setattr("kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES", 1)
+        slice_finely(monkeypatch)
         paths = ["/a", "/b", "/c"]
-        unwritten, read = paths[1:], tree.member.kv.read_async
+        unwritten, source = paths[1:], tree.member.kv._source
+        read, commits = source.read, []
 
-        async def read_then_commit(start: Any, **options: Any) -> Any:
-            result = await read(start, **options)
-            if start == tree._replay and unwritten:
+        async def commit_then_end(done: Any, *outcome: Any) -> None:
+            if unwritten:
                 await tree.write([Create(unwritten.pop(0))])
-            return result
+            done(*outcome)
 
-        with patch.object(tree.member.kv, "read_async", read_then_commit):
+        def read_then_commit(start: Any, done: Any) -> None:
+            read(start, lambda *it: commits.append(asyncio.create_task(commit_then_end(done, *it))))
+
+        with patch.object(source, "read", read_then_commit):
             await tree.write([Create(paths[0])])
             assert [event_of(each)[1] for each in await client.receive(3)] == paths
             assert (await client.call(zk.get_data(paths[-1]))).error == 0
@@ -268,11 +272,11 @@ async def test_steady_writes_do_not_keep_the_tree_behind(
     async with serving(tmp_path, "a") as (_, (server,)):
         tree, (watcher, reader) = server.tree, [await FakeClient(server).connect() for _ in "ab"]
         await watcher.call(zk.add_persistent_watch("/", recursive=True))
-        monkeypatch.setattr("kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES", 1)
+        slice_finely(monkeypatch)
         monkeypatch.setattr("kvstore.extensions.zookeeper.tree._WATCHED_CHANGES_MAX", 2)
         put, puts = rpc_pb2.PutRequest(key=key).SerializeToString(), 0
         committed, applied = Mock(), Mock()
-        tree.member.kv.subscribe(committed)
+        runtime_of(tree.member).core.observers.subscribe(committed)
 
         multi = asyncio.create_task(tree.write([Create(f"/{n}") for n in range(20)]))
         while not reader.frames:
@@ -297,7 +301,7 @@ async def test_sessions_get_as_much_time_as_a_replay_took(
     async with serving(tmp_path, "a") as (_, (server,)):
         tree, watcher = server.tree, await FakeClient(server).connect()
         await watcher.call(zk.add_persistent_watch("/", recursive=True))
-        monkeypatch.setattr("kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES", 1)
+        slice_finely(monkeypatch)
         monkeypatch.setattr("kvstore.extensions.zookeeper.tree._WATCHED_CHANGES_MAX", 2)
         # The last commit would hold the event loop for too long.
         commits = (0, 20, True), (0.5, 20, False), (1, 20, True), (0.5, 1_100, True)
@@ -305,7 +309,7 @@ async def test_sessions_get_as_much_time_as_a_replay_took(
             await asyncio.sleep(pause_s)
             await tree.write([Create("/", flags=CreateMode.PERSISTENT_SEQUENTIAL)] * nodes)
             assert tree.behind == is_replayed
-            tree._behind_since -= 1  # A replay takes no simulated time.
+            tree._indexer.behind_since -= 1  # A replay takes no simulated time.
             await watcher.receive(nodes)
 
 

@@ -23,8 +23,9 @@ from kvstore.model.names import (
     InstanceName,
     ServiceName,
 )
-from kvstore.registry.catalog import CatalogEntry, Delta, DeltaCallback, Service, Subscription
+from kvstore.registry.catalog import CatalogEntry, Delta, Service
 from kvstore.registry.catalog_tables import KeyTable, TableSpec
+from tests.support.fake_catalog import FollowedCatalog
 
 __all__ = ("ResponderHarness", "FakeCatalog", "instance")
 
@@ -40,11 +41,11 @@ def instance(id_: str = "payment-1", address: str = "10.0.1.6", **fields: Any) -
     return Instance(id=id_, address=address, **more)
 
 
-class FakeCatalog:
+class FakeCatalog(FollowedCatalog):
     """A fake `kvstore.registry.catalog.Catalog`."""
 
     def __init__(self, *instances: Instance) -> None:
-        self.services: dict[ServiceName, Service] = {}
+        super().__init__()
         self.revision = 1
         self.ready = True
         self.namespaces = {DEFAULT_NAMESPACE}
@@ -55,7 +56,6 @@ class FakeCatalog:
         self.documents = KeyTable(TableSpec(MESH_PREFIX))
         self.nodes: dict[str, tuple[bytes, bytes]] = {}
         self.nodes_version = 0
-        self._subscriptions: dict[Subscription, None] = {}
         self.put(*instances)
 
     def table(self, prefix: bytes) -> KeyTable:
@@ -81,7 +81,7 @@ class FakeCatalog:
             deltas.append(Delta(self.revision, service.entries.get(name.id), after, None))
             service.entries[name.id] = after
             service.revision = self.revision
-        self._notify(deltas)
+        self.publish(*deltas)
 
     def remove(self, name: InstanceName) -> None:
         self.revision += 1
@@ -90,15 +90,7 @@ class FakeCatalog:
         service.revision = self.revision
         if not service.entries:
             del self.services[name.of]
-        self._notify([Delta(self.revision, before, None, None)])
-
-    def replace(self) -> None:
-        """Notifies subscribers of a full reload."""
-        self._notify(None)
-
-    def _notify(self, deltas: list[Delta] | None) -> None:
-        for each in list(self._subscriptions):
-            each.callback(deltas)
+        self.publish(Delta(self.revision, before, None, None))
 
     def service(self, name: ServiceName) -> Service | None:
         return self.services.get(name)
@@ -125,11 +117,6 @@ class FakeCatalog:
         return namespace in self.namespaces or any(
             name.namespace == namespace for name in self.services
         )
-
-    def subscribe(
-        self, callback: DeltaCallback, service: ServiceName | None = None
-    ) -> Subscription:
-        return Subscription(callback, self._subscriptions)
 
 
 class ResponderHarness:

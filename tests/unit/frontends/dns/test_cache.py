@@ -23,6 +23,7 @@ from tests.unit.frontends.dns.test_authorization import users
 from tests.unit.frontends.dns.test_consul_services import desk, service
 from tests.unit.frontends.dns.test_wire import many, query
 from tests.unit.registry.cluster import registry_cluster
+from tests.unit.store.member.nodes import open_gap
 
 SERVICES = ("payment", "web", "alias")
 QUESTIONS = [
@@ -90,7 +91,7 @@ async def test_cached_responses_match_uncached_under_random_changes(
         both = [ResponderHarness(leader.catalog, user="dns") for _ in range(2)]  # type: ignore[arg-type]
         for step in range(steps):
             if step % 20 == 19:  # as when a snapshot is installed
-                leader.catalog.load()
+                open_gap(leader.member)
             await leader.member.kv.write_batch_async([random_change(rng)])
             await leader.catalog.wait_in_sync()
             auth = users(

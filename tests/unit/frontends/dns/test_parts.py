@@ -27,6 +27,7 @@ from kvstore.frontends.dns.settings import BadZoneError, make_settings
 from kvstore.frontends.dns.wire import EncodedAnswer
 from kvstore.model.instances import encode
 from kvstore.model.names import InstanceName
+from kvstore.store.statemachine.limits import OBSERVED_CHANGES_MAX
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
 from tests.unit.frontends.dns.test_wire import NAME, many, query
 
@@ -75,16 +76,16 @@ def test_reverse_index_stays_in_sync() -> None:
     assert {each.id for each in find(socket.inet_pton(socket.AF_INET6, "fd00::1"))} == {"a"}
     there.write((InstanceName("default", "payment", "c"), b'{"address" : "10.0.0.3", "port": 1}'))
     assert {each.id for each in find(b"\x0a\0\0\3")} == {"c"}
-    there.replace()
-    assert desk.text("3.0.0.10.in-addr.arpa PTR") == "SERVFAIL", "the index is being rebuilt"
+    there.put(*(instance(f"many-{n}", "10.0.0.9") for n in range(OBSERVED_CHANGES_MAX + 1)))
+    assert desk.text("3.0.0.10.in-addr.arpa PTR") == "SERVFAIL", "the index is behind"
     there.put(instance("d", "10.0.0.4"))
     desk.work()
     assert desk.text("3.0.0.10.in-addr.arpa PTR").startswith("NOERROR")
     assert desk.text("4.0.0.10.in-addr.arpa PTR").startswith("NOERROR")
-    there.replace()
     desk.responder.stop()
+    there.put(instance("e", "10.0.0.5"))
     desk.work()
-    assert not desk.responder._reverse.complete
+    assert list(find(b"\x0a\0\0\5")) == []
 
 
 def test_only_consul_services_are_indexed_by_node() -> None:

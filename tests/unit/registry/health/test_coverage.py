@@ -53,10 +53,10 @@ class Traffic:
         self.returned: set[str] = set()
         """The instances that became routable after they had stopped being so."""
         self._lost: set[str] = set()
-        self._update(None)
-        registry.catalog.subscribe(self._update, PAYMENT)
+        self._update(())
+        registry.catalog.follow("test", self._update, service=PAYMENT, events_only=True).start()
 
-    def _update(self, _deltas: Sequence[Delta] | None) -> None:
+    def _update(self, _deltas: Sequence[Delta]) -> None:
         instances = [entry.valid_instance for entry in self._catalog.entries(PAYMENT)]
         now = {each.id for each in routable([each for each in instances if each.routable])}
         self.returned |= now & self._lost

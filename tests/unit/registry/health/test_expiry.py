@@ -262,7 +262,9 @@ async def test_new_leader_first_applies_previous_decisions(
         async def submit_and_isolate(items: Any, **more: Any) -> Any:
             if items:  # The followers store the entry but do not learn that it is committed.
                 network.without_commit_updates |= {each.member.member_id for each in others}
-                old.catalog.subscribe(lambda _: network.isolate(old.member.member_id))
+                old.catalog.follow(
+                    "test", lambda _: network.isolate(old.member.member_id), events_only=True
+                ).start()
             return await submit(items, **more)
 
         monkeypatch.setattr(old.member.kv, "write_batch_async", submit_and_isolate)

@@ -29,7 +29,7 @@ from tests.unit.registry.watch.test_watching import (
     slow,
     subscribe,
 )
-from tests.unit.store.member.nodes import put
+from tests.unit.store.member.nodes import open_gap, put
 
 TWO = InstanceName(*PAYMENT, "payment-2")
 THREE = InstanceName(*PAYMENT, "payment-3")
@@ -163,7 +163,7 @@ async def test_snapshot_after_a_gap_has_the_final_events(tmp_path: Path, compact
         await asyncio.sleep(4)
         if compacted:
             await compact(service.member)
-        service.catalog.changed(None)
+        open_gap(service.member)
         await service.catalog.wait_in_sync()
         await asyncio.sleep(0)
         message = await batch(both[0])
@@ -260,7 +260,7 @@ async def test_random_changes_with_stalls_resumes_and_reloads(tmp_path: Path, se
                     await put(services[0].member, b"unrelated")
                     await compact(services[0].member)
                 if rng.random() < 0.05:
-                    rng.choice(services).catalog.changed(None)
+                    open_gap(rng.choice(services).member)
                 for each in services:
                     await each.catalog.catch_up()
                 await asyncio.sleep(0.01)

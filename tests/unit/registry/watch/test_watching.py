@@ -21,7 +21,7 @@ from kvstore.registry.watch.feeds import ALL_NAMESPACES, Batch, Progress, Scope,
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import PAYMENT, RegistryCluster, payment, registry_cluster
-from tests.unit.store.member.nodes import put
+from tests.unit.store.member.nodes import open_gap, put
 
 ONE = InstanceName(*PAYMENT, "payment-1")
 OTHER = ServiceName("default", "search")
@@ -341,7 +341,7 @@ async def test_catalog_reload_sends_snapshots(tmp_path: Path) -> None:
         plain, _ = await subscribe(service)
         whole, _ = await subscribe(service, PAYMENT, Selection(HealthFilter.HEALTHY_OR_ELSE_ALL))
         revision = service.catalog.revision
-        service.catalog.changed(None)
+        open_gap(service.member)
         for subscriber in (plain, whole):
             message = await batch(subscriber)
             assert message.is_snapshot

@@ -15,6 +15,7 @@ from kvstore.errors import EtcdError
 from kvstore.pb import rpc_pb2
 from kvstore.store.member.callbacks import awaited
 from kvstore.store.member.config import MemberConfig
+from kvstore.store.member.indexes import indexer, key_indexer
 from kvstore.store.member.limits import DEFERRED_SEND_DELAY_S
 from kvstore.store.member.member import Member
 from kvstore.store.statemachine import CommandKind
@@ -157,6 +158,18 @@ def stall(worker: Any) -> Callable[[], None]:
             queue.put(job)
 
     return release
+
+
+def open_gap(node: Member) -> None:
+    """Notifies the indexes as after a snapshot, or a commit with too many changes to list."""
+    runtime_of(node).core.observers.changed(None)
+
+
+def slice_finely(monkeypatch: Any, changes: int = 1) -> None:
+    """Makes indexers read and apply this many changes per time slice."""
+    for module in (indexer, key_indexer):
+        monkeypatch.setattr(module, "SLICE_CHANGES", changes)
+    monkeypatch.setattr(indexer, "CHUNK_CHANGES", changes)
 
 
 async def put(node: Member, key: bytes, value: bytes = b"v", lease: int = 0) -> int:

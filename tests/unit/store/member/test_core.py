@@ -19,6 +19,7 @@ from kvstore.store.member.limits import (
 from kvstore.store.member.membership.validator import conf_change
 from kvstore.store.member.timing import timeout_error
 from kvstore.store.statemachine import CommandKind, MemberRecord, StateMachine
+from kvstore.store.statemachine.limits import OBSERVED_CHANGES_MAX
 from raft.messages import Message, ReadReply
 from raft.types import ConfChangeKind
 from tests.support.sizes import nightly
@@ -84,11 +85,11 @@ def test_steady_writes_share_a_commit_across_ticks(size: int, ticks: int) -> Non
     assert behind == [*range(1, ticks), 0] * 2
 
 
-def _published(peer: Peer, *prefixes: bytes) -> list[int | None]:
+def _published(peer: Peer) -> list[int | None]:
     """Collects the number of changes in each call of a subscriber."""
     sizes: list[int | None] = []
     observer = lambda changes: sizes.append(changes and len(changes))  # noqa: E731
-    peer.core.observers.subscribe(observer, prefixes)
+    peer.core.observers.subscribe(observer)
     return sizes
 
 
@@ -105,21 +106,16 @@ def test_slow_held_batch_ends_early(monkeypatch: pytest.MonkeyPatch) -> None:
     assert sizes == [30, *[5] * 6]  # A step has four puts, and the next entry is applied too.
 
 
-def test_only_subscribers_with_too_many_changes_reload() -> None:
+def test_small_requests_never_add_up_to_too_many_changes() -> None:
     cluster = Cluster(1)
     leader = cluster.elect()
-    many, few, unfiltered = _published(leader, b"a"), _published(leader, b"b"), _published(leader)
-    cluster.put(leader, b"b")
+    sizes = _published(leader)
     for first in range(0, 3200, 100):  # They are committed together.
         puts = [{"request_put": {"key": b"a%d" % at}} for at in range(first, first + 100)]
         cluster.command(leader, CommandKind.TXN, rpc_pb2.TxnRequest(success=puts))
     cluster.settle()
-    assert None not in many
-    assert sum(many) == 3200
-    everything = rpc_pb2.DeleteRangeRequest(key=b"a", range_end=b"c")
-    cluster.command(leader, CommandKind.DELETE_RANGE, everything)
-    cluster.settle()
-    assert (many[-1], few, unfiltered[-1]) == (None, [1, 1], 3201)
+    assert sum(sizes) == 3200
+    assert max(sizes) <= OBSERVED_CHANGES_MAX
 
 
 def _stored_index(peer: Peer) -> int:

@@ -22,11 +22,10 @@ from kvstore.store.statemachine import (
     BatchAction,
     BatchFailure,
     BatchItem,
-    Change,
 )
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
-from tests.unit.store.member.nodes import get, grant, put, running
+from tests.unit.store.member.nodes import get, grant, running
 
 
 class RecordingOverlay:
@@ -35,9 +34,6 @@ class RecordingOverlay:
     def __init__(self) -> None:
         self.events: list[Any] = []
         self.hold: set[int] = set()
-
-    def changed(self, changes: Sequence[Change] | None) -> None:
-        self.events.append(None if changes is None else [change.key for change in changes])
 
     def members_changed(self) -> None:
         """Ignores the notification."""
@@ -126,32 +122,15 @@ async def test_leases_can_be_renewed_in_a_batch_through_any_member(tmp_path: Pat
 
 
 @on_loop
-async def test_overlay_is_notified_of_changes_leadership_and_renewals(tmp_path: Path) -> None:
+async def test_overlay_is_notified_of_leadership_and_renewals(tmp_path: Path) -> None:
     async with running(tmp_path, "a") as nodes:
         node = nodes.by_name["a"]
         overlay = RecordingOverlay()
         node.attach_overlay(overlay)
         assert overlay.events == [True]
         lease = await grant(node, 30)
-        await put(node, b"k")
-        assert overlay.events.pop() == [b"k"]
         assert await renew(node, [lease, 404]) == [30, 0]
         assert overlay.events.pop() == (lease,)
-
-
-@on_loop
-async def test_subscriber_receives_the_changes_under_its_prefixes(tmp_path: Path) -> None:
-    async with running(tmp_path, "a") as nodes:
-        node = nodes.by_name["a"]
-        some, everything = RecordingOverlay(), RecordingOverlay()
-        unsubscribe = node.kv.subscribe(some.changed, b"a/", b"c/")
-        node.kv.subscribe(everything.changed)
-        await node.kv.write_batch_async([item(b"a/1"), item(b"b/1"), item(b"c/1")])
-        await put(node, b"b/2")
-        unsubscribe()
-        await put(node, b"a/2")
-        assert some.events == [[b"a/1", b"c/1"]]
-        assert everything.events == [[b"a/1", b"b/1", b"c/1"], [b"b/2"], [b"a/2"]]
 
 
 @on_loop

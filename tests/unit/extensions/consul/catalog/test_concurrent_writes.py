@@ -13,7 +13,6 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvstore.extensions.consul.catalog.backlog import Backlog
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
 from kvstore.extensions.consul.kv import store as kv_store
 from kvstore.extensions.consul.limits import INDEXED_PER_ITERATION, SWEEP_S
@@ -281,23 +280,6 @@ async def test_sustained_writes_do_not_starve_a_refresh() -> None:
         await asyncio.sleep(0)
         assert iteration or not keys.ready  # a single burst is still parsed in batches
     assert refresh.done()
-
-
-@on_loop
-async def test_a_slow_backlog_shrinks_at_any_rate_of_changes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(
-        "kvstore.extensions.consul.catalog.backlog.TimeSlice", lambda: Mock(expired=True)
-    )
-    processed: list[int] = []
-    backlog, keys = Backlog[int](lambda key, _: processed.append(key), is_slow=True), count()
-    for size, total in ((900, 1), (300, 602), (300, 1203), (300, 1800)):
-        backlog.add({next(keys): 1 for _ in range(size)})
-        assert not backlog.drained.is_set()
-        await asyncio.sleep(0)
-        assert processed == list(range(total))
-    assert backlog.drained.is_set()
 
 
 async def services_of(api: ConsulClient) -> list[str]:

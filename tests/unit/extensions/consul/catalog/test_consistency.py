@@ -11,6 +11,7 @@ from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.unit.extensions.consul.api import serving
 from tests.unit.registry.cluster import lagging
+from tests.unit.store.member.nodes import open_gap
 
 NODE = {"Node": "host", "Address": "10.0.0.1"}
 WEB = {**NODE, "Service": {"Service": "web"}, "Check": {"Name": "up", "ServiceID": "web"}}
@@ -87,9 +88,11 @@ async def test_a_lookup_waits_for_a_reload(tmp_path, monkeypatch, repeats, reloa
     async with serving(tmp_path, "a", "b") as api:
         leader, _, behind, ahead = await members(api)
         await look_up(behind, repeats)
-        delayed = partial(asyncio.get_running_loop().call_later, reload_s, leader.catalog._loaded)
-        monkeypatch.setattr(leader.catalog, "_loaded", delayed)
-        leader.catalog.load()
+        source = leader.member.kv._source
+        delayed = partial(asyncio.get_running_loop().call_later, reload_s, source.read)
+        with monkeypatch.context() as context:
+            context.setattr(source, "read", delayed)
+            open_gap(leader.member)
         await ahead.put("catalog/deregister", NODE)
         assert await behind.get(LOOKUP) == []
 

@@ -15,6 +15,7 @@ from kvstore.registry.registry import Registry
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import serving
+from tests.unit.store.member.nodes import open_gap
 
 
 def body(node: str, id_: str = "web", output: str = "", **fields: Any) -> dict[str, Any]:
@@ -124,7 +125,7 @@ async def test_node_records_after_a_catalog_reload(tmp_path: Path) -> None:
         for name in ("gone", "kept"):
             await api.put("catalog/register", {"Node": name, "Address": "10.0.0.1", "ID": name})
         registry = await api.opened.world.leader()
-        registry.catalog.load()  # changes are buffered until it completes
+        open_gap(registry.member)  # changes are buffered until it completes
         await registry.member.kv.write_batch_async(
             [
                 BatchItem(node_key("gone"), ANY_REVISION, BatchAction.DELETE),

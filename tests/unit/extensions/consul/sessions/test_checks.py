@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.extensions.consul.catalog.backlog import Backlog
 from kvstore.extensions.consul.sessions.endpoints import read_session
+from kvstore.registry.catalog_indexer import CatalogIndexer
 from kvstore.store.statemachine.consul.records import Session
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontend_users import Users
@@ -90,16 +90,17 @@ async def test_sessions_depend_on_changes_through_any_member(tmp_path: Path) -> 
         assert await remaining(client) == []
 
 
+@pytest.mark.patches
 @on_loop
 async def test_node_records_that_lag_behind_services(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    deliver, loop = Backlog._process_batch, asyncio.get_running_loop()
+    deliver, loop = CatalogIndexer._schedule, asyncio.get_running_loop()
 
-    def delay_node_keys(backlog: Backlog[Any]) -> None:
-        loop.call_later(0 if backlog._is_slow else 0.1, deliver, backlog)
+    def delay_node_keys(indexer: CatalogIndexer[Any]) -> None:
+        loop.call_later(0.1 if indexer.name == "consul nodes" else 0, deliver, indexer)
 
-    monkeypatch.setattr(Backlog, "_process_batch", delay_node_keys)
+    monkeypatch.setattr(CatalogIndexer, "_schedule", delay_node_keys)
     async with serving(tmp_path, "a", "b", "c") as client:
         check = {"Node": "n1", "CheckID": "up", "Name": "up", "Status": "passing"}
         web = {"Service": {"Service": "web"}, "Check": {**check, "ServiceID": "web"}}

@@ -17,7 +17,7 @@ from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 from tests.support.event_loops import on_loop
 from tests.unit.extensions.mesh.builders import document, route
 from tests.unit.registry.cluster import registry_cluster
-from tests.unit.store.member.nodes import put
+from tests.unit.store.member.nodes import open_gap, put
 
 
 @on_loop
@@ -26,7 +26,10 @@ async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None
         registry = await cluster.follower()
         revisions: list[int] = []
         source = MeshConfigSource(registry.catalog)
-        source.subscribe(lambda: revisions.append(registry.catalog.table(MESH_PREFIX).revision))
+        source.follow(
+            "test", lambda: revisions.append(registry.catalog.table(MESH_PREFIX).revision)
+        ).start()
+        revisions.clear()
         assert (await source.snapshot()).policies.resources == []
         assert await source.snapshot() is await source.snapshot()
         for number in range(5):
@@ -47,8 +50,8 @@ async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None
             [BatchItem(each.key, ANY_REVISION, BatchAction.DELETE)]
         )
         assert len((await source.snapshot()).policies.resources) == 4
-        # A full reload gives the same configuration and notifies subscribers.
-        registry.catalog.load()
+        # A gap gives the same configuration at a new revision.
+        open_gap(registry.member)
         await registry.catalog.wait_in_sync()
         assert len(revisions) == 7
         assert len((await source.snapshot()).policies.resources) == 4

@@ -101,7 +101,7 @@ async def test_a_returning_member_stays_within_its_quota(tmp_path: Path, setting
         slow_sweep = {"compaction_sleep_ms": 5_000.0, "auto_defrag": False}
         late = await nodes.start("c", nodes.urls("a", "b", "c"), **slow_sweep)
         sizes = []
-        late.kv.subscribe(lambda _: sizes.append(late.machine.used_bytes))
+        runtime_of(late).core.observers.subscribe(lambda _: sizes.append(late.machine.used_bytes))
         await until_async(lambda: late.revision == leader.revision)
         await asyncio.sleep(1)
         assert not leader.status.alarms() and max(sizes) < QUOTA

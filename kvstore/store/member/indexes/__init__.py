@@ -1,0 +1,1 @@
+"""Keeps derived indexes current. Start reading at `indexer`."""
