@@ -165,6 +165,7 @@ nav:
           - internals/leases.md
           - internals/background-tasks.md
           - internals/service-registration.md
+          - internals/derived-indexes.md
           - internals/route-configuration.md
           - internals/http-fast-path.md
       - contributing.md

@@ -80,8 +80,7 @@ async def test_change_during_refresh_is_reported(catalog: FakeCatalog) -> None:
     service_list = ServiceList(cast("Catalog", catalog))
     await service_list.rows()
     catalog.revision = 11
-    for name in NAMES:
-        catalog.put(name, "1")
+    catalog.close_gap(*catalog._existing())
     pending = asyncio.ensure_future(service_list.rows())
     for _ in range(3):
         await asyncio.sleep(0)

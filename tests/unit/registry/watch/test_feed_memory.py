@@ -105,7 +105,7 @@ async def test_no_progress_is_reported_past_a_snapshot_that_is_due(tmp_path: Pat
     async with registry_cluster(tmp_path, "a") as cluster:
         subscriber, _ = await subscribe(single(cluster))
         subscriber.progress_due = True
-        subscriber.feed._on_catalog_change(None)  # The catalog was reloaded.
+        subscriber.feed._on_gap()
         message = await subscriber.next()
         assert isinstance(message, Batch)
         assert message.is_snapshot

@@ -15,13 +15,16 @@ import pytest
 
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
 from kvstore.extensions.consul.kv import store as kv_store
-from kvstore.extensions.consul.limits import INDEXED_PER_ITERATION, SWEEP_S
+from kvstore.extensions.consul.limits import SWEEP_S
 from kvstore.extensions.consul.storage import Leases
 from kvstore.model.names import (
     CONSUL_CATALOG_PREFIX,
     ServiceName,
 )
+from kvstore.store.member.indexes.indexer import SLICE_CHANGES
+from kvstore.store.member.indexes.key_change import KeyChange
 from tests.support.event_loops import on_loop
+from tests.support.fake_catalog import FollowedCatalog
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
 
 HEARTBEAT = {"CheckID": "beat", "TTL": "1h", "Status": "passing"}
@@ -272,11 +275,17 @@ async def test_a_check_that_two_services_claim_at_once_ends_up_on_one(
 
 @on_loop
 async def test_sustained_writes_do_not_starve_a_refresh() -> None:
-    catalog = Mock(wait_in_sync=AsyncMock(), table=lambda _: Mock(by_key={}))
+    catalog = FollowedCatalog()
+    catalog.wait_in_sync = AsyncMock()
+    catalog.follow_table = lambda name, _prefix, apply, **how: catalog.follow(name, apply, **how)
     keys, names = NodeKeys(Mock(), catalog, Mock()), count()
+    keys._indexer.start()
+    await keys.wait_ready()
     refresh = asyncio.ensure_future(keys.refresh())
     for iteration in range(5):
-        keys._changed({b"%d" % next(names): 1 for _ in range(2 * INDEXED_PER_ITERATION)})
+        catalog.publish(
+            *(KeyChange(b"%d" % next(names), 1, None) for _ in range(2 * SLICE_CHANGES))
+        )
         await asyncio.sleep(0)
         assert iteration or not keys.ready  # a single burst is still parsed in batches
     assert refresh.done()

@@ -184,14 +184,13 @@ def test_members_agree_after_changes_to_a_service_with_host_names() -> None:
         assert before != member.settle() == with_clients(resources, member.registered).settle()
 
 
-def test_members_agree_after_one_has_reloaded_its_catalog() -> None:
+def test_members_agree_after_one_has_skipped_changes() -> None:
     grpc, http, tcp = (
         instance("payment", 1, "eu/a", ports={name: 80}) for name in ("grpc", "http", "tcp")
     )
     member = with_clients([], services(grpc))
     member.replace(grpc, http)
-    member.registered |= services(tcp)  # as when the member installs a snapshot
-    member.server._catalog_changed(None)
+    member.replace(http, tcp)  # the difference that a snapshot makes
     member.settle()
     member.replace(tcp, http)
     assert member.settle() == with_clients([], services(http)).settle()
