@@ -13,11 +13,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import Final
 
 from kvstore.base.async_interface import cancel_and_wait
-from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import ALIVE
 from kvstore.extensions.consul.catalog.view import ConsulView, topic_of
@@ -31,7 +31,6 @@ from kvstore.store.statemachine import MEMBER
 from kvstore.store.statemachine.consul.records import SESSIONS, Session
 
 _LOG = logging.getLogger(__name__)
-_RETRY_S: Final = 0.5
 _MISSING: Final = "Missing"
 
 
@@ -88,26 +87,25 @@ class SessionChecks:
     def _start(self, key: bytes, stored: StoredKey) -> None:
         session = Session.read(stored.value)
         if session is not None and stored.lease and _depends_on_catalog(session):
-            self._monitors[key] = asyncio.create_task(self._monitor(session, stored.lease))
+            monitor = partial(self._monitor, key, session, stored.lease)
+            self._monitors[key] = self._member.supervisor.start("consul session checks", monitor)
 
     def _stop(self, key: bytes) -> None:
         if task := self._monitors.pop(key, None):
             task.cancel()
 
-    async def _monitor(self, session: Session, lease: int) -> None:
-        """Waits for the session to fail, then revokes its lease."""
+    async def _monitor(self, key: bytes, session: Session, lease: int) -> None:
+        """Waits for the session to fail, then has its lease revoked."""
         PRINCIPAL.set(MEMBER)
-        failure = ""
-        while not self._view.change_index.closed:
-            try:
-                failure = failure or await self._wait_for_failure(session)
-                if failure:
-                    _LOG.info("invalidating Consul session %r: %r", session.id, failure)
-                    await self._leases.revoke(lease)
-                return
-            except EtcdError as error:
-                _LOG.debug("cannot monitor Consul session %r: %s; retrying", session.id, error)
-                await asyncio.sleep(_RETRY_S)
+        if failure := await self._wait_for_failure(session):
+            _LOG.info("invalidating Consul session %r: %r", session.id, failure)
+            # The failure is final, so a retry must not examine the checks again.
+            revoke = partial(self._revoke, lease)
+            self._monitors[key] = self._member.supervisor.start("consul session revocation", revoke)
+
+    async def _revoke(self, lease: int) -> None:
+        PRINCIPAL.set(MEMBER)
+        await self._leases.revoke(lease)
 
     async def _wait_for_failure(self, session: Session) -> str:
         """Returns the reason for the failure, or "" if the member is stopping."""
