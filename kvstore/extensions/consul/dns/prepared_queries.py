@@ -45,18 +45,18 @@ class PreparedQueries:
 
     def __init__(self, member: Member, catalog: Catalog, host: str = "") -> None:
         """`host` is the node name used for clients on this host."""
-        self._member = member
         self._catalog = catalog
         self._host = host or "127.0.0.1"
         self._queries: dict[bytes, Query] = {}
         self.version = 0
         """Incremented whenever a prepared query changes. 0 until the initial load."""
+        self._indexer = member.kv.follow(
+            "consul prepared queries", (QUERIES,), self._apply, on_ready=self._advance_version
+        )
 
     async def run(self) -> None:
         """Follows the store until canceled."""
-        await self._member.kv.follow(
-            "consul prepared queries", (QUERIES,), self._apply, on_ready=self._advance_version
-        ).run()
+        await self._indexer.run()
 
     def _apply(self, changes: Sequence[KeyChange]) -> None:
         for key, _, stored in changes:

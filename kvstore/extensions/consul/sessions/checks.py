@@ -61,6 +61,7 @@ class SessionChecks:
         self._leases = leases
         self._monitors: dict[bytes, asyncio.Task[None]] = {}
         """A task for each session that depends on the catalog, by the session's key."""
+        self._indexer = self._member.kv.follow("consul sessions", (SESSIONS,), self._apply)
 
     async def admit(self, session: Session) -> Session:
         """Returns a new session, bound to its node. Raises `ApiError` unless its checks pass
@@ -74,7 +75,7 @@ class SessionChecks:
     async def run(self) -> None:
         """Monitors the sessions until canceled."""
         try:
-            await self._member.kv.follow("consul sessions", (SESSIONS,), self._apply).run()
+            await self._indexer.run()
         finally:
             await cancel_and_wait(*self._monitors.values())
 

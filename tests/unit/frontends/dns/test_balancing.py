@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import product
 from math import sqrt
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import dns.flags
 import dns.message
@@ -67,7 +68,7 @@ def alias(name: str, *targets: str) -> list[Instance]:
 def serving(catalog: Sequence[Instance], **settings: Any) -> ResponderHarness:
     """Returns a responder that has the prepared queries `all` and `near`."""
     harness = ResponderHarness(FakeCatalog(*catalog), **settings)
-    queries = PreparedQueries(None, harness.catalog)  # type: ignore[arg-type]
+    queries = PreparedQueries(Mock(), harness.catalog)  # type: ignore[arg-type]
     for name, near in (("all", ""), ("near", "n1")):
         fields = {"ID": name, "Name": name, "Service": {"Service": "web", "Near": near}}
         query = stored_query(json.dumps(fields).encode())
