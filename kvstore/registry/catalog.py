@@ -323,12 +323,9 @@ class Catalog:
 
     def changed(self, changes: Sequence[Change]) -> None:
         """Applies the changes that the catalog's indexer delivers."""
-        if self._indexer.ready:
-            self._apply(changes)
-        else:
+        if not self._indexer.ready:
             self._stage(changes)
-
-    def _apply(self, changes: Sequence[Change]) -> None:
+            return
         deltas: list[Delta] = []
         tables: dict[bytes, list[KeyChange]] = {}
         view: StateView | None = None

@@ -150,8 +150,12 @@ class CatalogContent:
         growth = (len(after.value) if after else 0) - (len(before.value) if before else 0)
         service.size_bytes += growth
         self.size_bytes += growth
-        self._index(before, after)
-        service.revision = max(service.revision, revision)
+        if before is not None and self.by_lease.get(before.lease) is before:
+            del self.by_lease[before.lease]
+        if after is not None and after.lease:
+            self.by_lease[after.lease] = after
+        if revision > service.revision:
+            service.revision = revision
         if not service.entries:
             listed = self.by_namespace[of.namespace]
             del self.services[of], listed[bisect_left(listed, of)]
@@ -159,12 +163,6 @@ class CatalogContent:
                 del self.by_namespace[of.namespace]
             self.floor = max(self.floor, revision)
         return new_delta((revision, before, after, recorded))
-
-    def _index(self, before: CatalogEntry | None, after: CatalogEntry | None) -> None:
-        if before is not None and self.by_lease.get(before.lease) is before:
-            del self.by_lease[before.lease]
-        if after is not None and after.lease:
-            self.by_lease[after.lease] = after
 
     def _settings(self, service: ServiceName, kv: Any) -> None:
         self.settings.pop(service, None)

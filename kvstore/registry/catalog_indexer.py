@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from kvstore.registry.catalog_source import CatalogSource, Topic
-from kvstore.store.member.indexes.indexer import Indexer, Indexers, are_few
+from kvstore.store.member.indexes.indexer import Indexer, Indexers
 from kvstore.store.statemachine import Job
 
 Run = Callable[[Iterator[None]], None]
@@ -30,10 +30,6 @@ def _run_step(job: Iterator[None]) -> None:
     for _ in job:
         run_on_loop(job)
         return
-
-
-def _always(_changes: Sequence[Any]) -> bool:
-    return True
 
 
 def _never(_changes: Sequence[Any]) -> bool:
@@ -58,7 +54,7 @@ class CatalogIndexer[C](Indexer[C]):
         run: Run,
     ) -> None:
         """`existing` returns the state at the time of its call. It is None for events only."""
-        is_quick = _never if deferred else _always if existing is None else are_few
+        is_quick = _never if deferred else None
         super().__init__(indexers, name, apply, on_gap, on_ready, is_quick, one_at_a_time=deferred)
         self._source = source
         self._topic = topic

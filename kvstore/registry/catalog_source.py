@@ -32,20 +32,30 @@ class CatalogSource:
     def __init__(self) -> None:
         self.is_open = False
         """Whether the catalog can be read. Until then, receivers get nothing."""
-        self._receivers: dict[Topic, dict[CatalogReceiver, None]] = {}
+        self._of_all: list[CatalogReceiver] = []
+        """The receivers of all instances. The list is replaced instead of modified."""
+        self._by_topic: dict[ServiceName | bytes, dict[CatalogReceiver, None]] = {}
         self._service_receivers = 0
 
     def add(self, receiver: CatalogReceiver, topic: Topic) -> None:
         """Routes the changes of a topic to `receiver`."""
-        self._receivers.setdefault(topic, {})[receiver] = None
-        self._service_receivers += isinstance(topic, ServiceName)
+        if topic is None:
+            self._of_all = [*self._of_all, receiver]
+            return
+        self._by_topic.setdefault(topic, {})[receiver] = None
+        if not isinstance(topic, bytes):
+            self._service_receivers += 1
 
     def remove(self, receiver: CatalogReceiver, topic: Topic) -> None:
         """Undoes `add`."""
-        del self._receivers[topic][receiver]
-        self._service_receivers -= isinstance(topic, ServiceName)
-        if not self._receivers[topic]:
-            del self._receivers[topic]
+        if topic is None:
+            self._of_all = [each for each in self._of_all if each is not receiver]
+            return
+        del self._by_topic[topic][receiver]
+        if not self._by_topic[topic]:
+            del self._by_topic[topic]
+        if not isinstance(topic, bytes):
+            self._service_receivers -= 1
 
     def open(self) -> None:
         """Lets the receivers load."""
@@ -58,34 +68,40 @@ class CatalogSource:
         if not self.is_open:
             return
         # The receivers are listed first, because one that starts meanwhile loads these changes.
-        routed = [
-            (receiver, changes)
-            for topic, changes in self._by_topic(deltas, tables).items()
-            for receiver in self._receivers.get(topic, ())
-        ]
-        for receiver, changes in routed:
-            receiver.publish(changes)
+        of_all = self._of_all
+        if tables or self._service_receivers:
+            routed = [
+                (receiver, changes)
+                for topic, changes in self._group(deltas, tables).items()
+                for receiver in self._by_topic.get(topic, ())
+            ]
+            for receiver, changes in routed:
+                receiver.publish(changes)
+        if deltas:
+            for receiver in of_all:
+                receiver.publish(deltas)
 
     def close_gap(self, deltas: list[Delta], tables: dict[bytes, list[KeyChange]]) -> None:
         """Routes the changes of any number of commits. Every receiver is told of the gap."""
-        by_topic = self._by_topic(deltas, tables)
+        groups = self._group(deltas, tables)
         for topic, receiver in self._everyone():
-            receiver.close_gap(by_topic.get(topic, []))
+            receiver.close_gap(deltas if topic is None else groups.get(topic, []))
 
     def _everyone(self) -> list[tuple[Topic, CatalogReceiver]]:
-        return [(topic, each) for topic, group in self._receivers.items() for each in group]
+        found: list[tuple[Topic, CatalogReceiver]] = [(None, each) for each in self._of_all]
+        for topic, receivers in self._by_topic.items():
+            found += [(topic, each) for each in receivers]
+        return found
 
-    def _by_topic(
+    def _group(
         self, deltas: list[Delta], tables: dict[bytes, list[KeyChange]]
-    ) -> dict[Topic, list[Any]]:
-        by_topic: dict[Topic, list[Any]] = {}
-        if tables:
-            by_topic.update(tables.items())
-        if deltas:
-            by_topic[None] = deltas
+    ) -> dict[ServiceName | bytes, list[Any]]:
+        """Returns the changes of each table, and of each service that has a receiver."""
+        groups: dict[ServiceName | bytes, list[Any]] = {}
+        groups.update(tables.items())
         if self._service_receivers:
             for delta in deltas:
                 service = delta.name.of
-                if service in self._receivers:
-                    by_topic.setdefault(service, []).append(delta)
-        return by_topic
+                if service in self._by_topic:
+                    groups.setdefault(service, []).append(delta)
+        return groups

@@ -38,7 +38,8 @@ class WatchManager:
         self._recent: deque[Delta] = deque()
         self._recent_after = -1
         """`_recent` holds all changes after this revision. Negative until the catalog is loaded."""
-        self._newer = asyncio.Event()
+        self._newer: asyncio.Event | None = None
+        """Set by the next change. It exists only while a request waits for a revision."""
         self._had_leader = True
         self._timer: asyncio.TimerHandle | None = None
         self.on_left: Callable[[Subscriber], None] = lambda _subscriber: None
@@ -59,12 +60,14 @@ class WatchManager:
         self._wake_waiting()
 
     def _wake_waiting(self) -> None:
-        self._newer.set()
-        self._newer.clear()
+        if self._newer is not None:
+            self._newer.set()
+            self._newer = None
 
     async def reached(self, revision: int) -> None:
         """Waits until the catalog has reached `revision`."""
         while self.catalog.revision < revision:
+            self._newer = self._newer or asyncio.Event()
             # Changes to other keys do not set the event.
             await wait_event(self._newer, limits.REVISION_POLL_S)
 

@@ -19,7 +19,7 @@ from kvstore.base.result_meter import ResultMeter, has_task_reservation
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.store.member.callbacks import Done, awaited, converted
-from kvstore.store.member.indexes.indexer import Indexers, are_few, do_nothing
+from kvstore.store.member.indexes.indexer import Indexers, do_nothing
 from kvstore.store.member.indexes.key_change import KeyChange, decode_change
 from kvstore.store.member.indexes.key_indexer import KeyIndexer
 from kvstore.store.member.indexes.key_source import KeySource
@@ -111,7 +111,7 @@ class KeyValues:
         excluded: tuple[bytes, ...] = (),
         on_gap: Callable[[], None] = do_nothing,
         on_ready: Callable[[], None] = do_nothing,
-        is_quick: Callable[[Sequence[Change]], bool] = are_few,
+        is_quick: Callable[[Sequence[Change]], bool] | None = None,
     ) -> KeyIndexer:
         """Like `follow`, for a large or busy index. It decodes nothing, and keeps no copy of the
         keys.

@@ -68,7 +68,7 @@ async def test_stopped_indexers_leave_no_state(tmp_path: Path) -> None:
             first.indexer.stop()
         await put(registry.member, ONE, VALUE)
         assert (seen.wakes, first.wakes) == (1, 0)
-        assert [each for each in registry.catalog._source._receivers if each] == [PAYMENT]
+        assert list(registry.catalog._source._by_topic) == [PAYMENT]
 
 
 @on_loop

@@ -40,11 +40,6 @@ def do_nothing() -> None:
     """The default of the optional callbacks."""
 
 
-def are_few(changes: Sequence[Any]) -> bool:
-    """Returns whether a typical index can apply these changes without yielding."""
-    return len(changes) <= OBSERVED_CHANGES_MAX
-
-
 class Indexers:
     """The running indexers of one member, whatever their source."""
 
@@ -66,13 +61,13 @@ class Indexer[C]:
         apply: Callable[[Sequence[C]], None],
         on_gap: Callable[[], None],
         on_ready: Callable[[], None],
-        is_quick: Callable[[Sequence[C]], bool],
+        is_quick: Callable[[Sequence[C]], bool] | None,
         one_at_a_time: bool = False,
     ) -> None:
         """`on_gap` is called before the existing state and before the differences of a gap, for an
         index that also keeps history. `on_ready` is called whenever `ready` becomes true.
-        `is_quick` decides whether changes are applied at once. With `one_at_a_time`, a time slice
-        can end after every change."""
+        `is_quick` decides whether changes are applied at once, which by default depends on their
+        number. With `one_at_a_time`, a time slice can end after every change."""
         self.name = name
         self.ready = False
         """Whether the index has every change of its source."""
@@ -130,7 +125,8 @@ class Indexer[C]:
     def publish(self, changes: Sequence[C]) -> None:
         """Applies or buffers the changes of one commit."""
         if self.ready:
-            if self._is_quick(changes):
+            is_quick = self._is_quick
+            if len(changes) <= OBSERVED_CHANGES_MAX if is_quick is None else is_quick(changes):
                 self._apply(changes)
                 return
         elif self.is_running:

@@ -56,7 +56,7 @@ class KeyIndexer(Indexer[Change]):
         held_keys: Callable[[], Iterable[bytes]] | None,
         on_gap: Callable[[], None],
         on_ready: Callable[[], None],
-        is_quick: Callable[[Sequence[Change]], bool],
+        is_quick: Callable[[Sequence[Change]], bool] | None,
     ) -> None:
         super().__init__(indexers, name, apply, on_gap, on_ready, is_quick)
         self._source = source
@@ -84,7 +84,7 @@ class KeyIndexer(Indexer[Change]):
         return max(self._read_revision, self._source.revision)
 
     def _attach(self) -> None:
-        self._source.add(self, self._prefixes)
+        self._source.add(self, self._prefixes, self._excluded)
         self._gap = self._closing_gap = None
         self._buffered_bytes = self._complete_revision = 0
         self.behind_since = self._indexers.clock()
@@ -104,11 +104,6 @@ class KeyIndexer(Indexer[Change]):
         """Takes changes that are under the prefixes."""
         if self._gap is not None:
             return  # The view that closes the gap will include them.
-        excluded = self._excluded
-        if excluded:
-            changes = [change for change in changes if not change.key.startswith(excluded)]
-            if not changes:
-                return
         self.publish(changes)
         if self._buffer:
             self._buffered_bytes += sum([_size_bytes(change) for change in changes])

@@ -20,6 +20,15 @@ class KeyReceiver(Protocol):
         """Called instead if the changes after the source's `revision` are not listed."""
 
 
+class _Route:
+    def __init__(
+        self, receiver: KeyReceiver, prefixes: tuple[bytes, ...], excluded: tuple[bytes, ...]
+    ) -> None:
+        self.receiver = receiver
+        self.prefixes = prefixes
+        self.excluded = excluded
+
+
 class KeySource:
     """The keys of one member, as a source of changes."""
 
@@ -31,39 +40,50 @@ class KeySource:
         self.read = read
         self.revision = 0
         """The revision up to which the receivers have been notified."""
-        self._receivers: list[tuple[KeyReceiver, tuple[bytes, ...]]] = []
+        self._routes: list[_Route] = []
         """The list is replaced instead of modified, because a receiver may add or remove others."""
         self._roots: tuple[bytes, ...] = ()
         """The first segment of each prefix. One test against them rejects most other keys."""
 
-    def add(self, receiver: KeyReceiver, prefixes: tuple[bytes, ...]) -> None:
-        """Routes the changes under `prefixes` to `receiver`."""
-        self._route([*self._receivers, (receiver, prefixes)])
+    def add(
+        self, receiver: KeyReceiver, prefixes: tuple[bytes, ...], excluded: tuple[bytes, ...]
+    ) -> None:
+        """Routes the changes under `prefixes`, except those under `excluded`, to `receiver`."""
+        self._set_routes([*self._routes, _Route(receiver, prefixes, excluded)])
 
     def remove(self, receiver: KeyReceiver) -> None:
         """Undoes `add`."""
-        self._route([each for each in self._receivers if each[0] is not receiver])
+        self._set_routes([route for route in self._routes if route.receiver is not receiver])
 
-    def _route(self, receivers: list[tuple[KeyReceiver, tuple[bytes, ...]]]) -> None:
-        self._receivers = receivers
-        roots = {_root_of(prefix) for _, prefixes in receivers for prefix in prefixes}
+    def _set_routes(self, routes: list[_Route]) -> None:
+        self._routes = routes
+        roots = {_root_of(prefix) for route in routes for prefix in route.prefixes}
         self._roots = tuple(sorted(roots))
 
     def changed(self, changes: Sequence[Change] | None) -> None:
         """Routes the changes of a commit (see `observers.ChangeCallback`)."""
         if changes is None:
-            for receiver, _ in self._receivers:
-                receiver.missed_changes()
+            for route in self._routes:
+                route.receiver.missed_changes()
             self.revision = self.applied_revision()
             return
         roots = self._roots
-        candidates = [change for change in changes if change.key.startswith(roots)]
-        if candidates:
-            for receiver, prefixes in self._receivers:
-                matching = [change for change in candidates if change.key.startswith(prefixes)]
-                if matching:
-                    receiver.receive(matching)
+        for change in changes:
+            if change.key.startswith(roots):
+                self._distribute(changes)
+                break
         self.revision = changes[-1].revision
+
+    def _distribute(self, changes: Sequence[Change]) -> None:
+        for route in self._routes:
+            prefixes, excluded = route.prefixes, route.excluded
+            matching = [
+                change
+                for change in changes
+                if change.key.startswith(prefixes) and not change.key.startswith(excluded)
+            ]
+            if matching:
+                route.receiver.receive(matching)
 
 
 def _root_of(prefix: bytes) -> bytes:
