@@ -28,7 +28,7 @@ from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.keys import AsyncKV, delete_op, exists, prefix_end, put_op, unchanged
-from kvstore.frontends.grpc.limits import LEADER_CHECKS, TAKE_BYTES, TAKE_MESSAGES
+from kvstore.frontends.grpc.limits import LEADER_CHECKS
 from kvstore.frontends.grpc.member_barrier import RESPONSE_TIMEOUT_S, MemberBarrier
 from kvstore.frontends.grpc.raft_position import fetch_position
 from kvstore.frontends.grpc.service import GrpcService, RpcHandler, message_types, rpc
@@ -64,8 +64,6 @@ __all__ = (
     "StreamHandler",
     "StreamMethod",
     "StreamWriter",
-    "TAKE_BYTES",
-    "TAKE_MESSAGES",
     "UnaryHandler",
     "UnaryMethod",
     "UnaryResult",
