@@ -13,16 +13,18 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvstore.extensions.consul.catalog.backlog import Backlog
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
 from kvstore.extensions.consul.kv import store as kv_store
-from kvstore.extensions.consul.limits import INDEXED_PER_ITERATION, SWEEP_S
+from kvstore.extensions.consul.limits import SWEEP_S
 from kvstore.extensions.consul.storage import Leases
 from kvstore.model.names import (
     CONSUL_CATALOG_PREFIX,
     ServiceName,
 )
+from kvstore.store.member.indexes.indexer import SLICE_CHANGES
+from kvstore.store.member.indexes.key_change import KeyChange
 from tests.support.event_loops import on_loop
+from tests.support.fake_catalog import FollowedCatalog
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
 
 HEARTBEAT = {"CheckID": "beat", "TTL": "1h", "Status": "passing"}
@@ -273,31 +275,20 @@ async def test_a_check_that_two_services_claim_at_once_ends_up_on_one(
 
 @on_loop
 async def test_sustained_writes_do_not_starve_a_refresh() -> None:
-    catalog = Mock(wait_in_sync=AsyncMock(), table=lambda _: Mock(by_key={}))
+    catalog = FollowedCatalog()
+    catalog.wait_in_sync = AsyncMock()
+    catalog.follow_table = lambda name, _prefix, apply, **how: catalog.follow(name, apply, **how)
     keys, names = NodeKeys(Mock(), catalog, Mock()), count()
+    keys._indexer.start()
+    await keys.wait_ready()
     refresh = asyncio.ensure_future(keys.refresh())
     for iteration in range(5):
-        keys._changed({b"%d" % next(names): 1 for _ in range(2 * INDEXED_PER_ITERATION)})
+        catalog.publish(
+            *(KeyChange(b"%d" % next(names), 1, None) for _ in range(2 * SLICE_CHANGES))
+        )
         await asyncio.sleep(0)
         assert iteration or not keys.ready  # a single burst is still parsed in batches
     assert refresh.done()
-
-
-@on_loop
-async def test_a_slow_backlog_shrinks_at_any_rate_of_changes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(
-        "kvstore.extensions.consul.catalog.backlog.TimeSlice", lambda: Mock(expired=True)
-    )
-    processed: list[int] = []
-    backlog, keys = Backlog[int](lambda key, _: processed.append(key), is_slow=True), count()
-    for size, total in ((900, 1), (300, 602), (300, 1203), (300, 1800)):
-        backlog.add({next(keys): 1 for _ in range(size)})
-        assert not backlog.drained.is_set()
-        await asyncio.sleep(0)
-        assert processed == list(range(total))
-    assert backlog.drained.is_set()
 
 
 async def services_of(api: ConsulClient) -> list[str]:
