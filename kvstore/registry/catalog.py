@@ -283,12 +283,6 @@ class Catalog:
             run=run_on_loop,
         )
 
-    def subscribe_table(self, prefix: bytes, callback: Callable[[list[bytes]], None]) -> None:
-        """Passes the changed keys of a table to the quota service."""
-        self.follow_table(
-            "gateway preload", prefix, lambda changes: callback([each.key for each in changes])
-        ).start()
-
     def _existing_instances(self, name: ServiceName | None) -> Iterator[Delta]:
         entries: list[CatalogEntry] = []
         for each in self.services if name is None else (name,):

@@ -34,7 +34,6 @@ class Registry:
         self._expiry = ExpiryManager(member, self.catalog)
         self.service = RegistryService(member, self.catalog, self.history)
         # Hooks that the member calls (see `kvstore.store.member.observers.Overlay`).
-        self.changed = self.catalog.changed
         self.members_changed = self.catalog.members_changed
         self.leadership_changed = self._expiry.leadership_changed
         self.renewed = self._expiry.renewed

@@ -12,11 +12,15 @@ def test_deferred_messages_are_discarded_after_a_failed_write() -> None:
     with directed(3) as sim:
         leader = sim.leader
         loop, sent = leader.runtime.loop, []
+
+        def has_deferred() -> bool:
+            return any(each.timer for each in loop._deferred._followers.values())
+
         for _ in range(100):
             sim.call(leader, "KV/Range", rpc_pb2.RangeRequest(key=KEY))
-            if any(each.timer for each in loop._deferred._followers.values()):
+            if has_deferred():
                 break
-        assert loop._deferred._timers
+        assert has_deferred()
         loop._deferred._send = lambda *message: sent.append(message)
         loop._fail = lambda _reason: None  # The process takes a while to stop.
         leader.loop.call_soon(loop.fail, OSError(errno.EIO, "made to fail"))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from prometheus_client import Metric
@@ -54,13 +54,12 @@ class QuotaService(Collector):
     def register(self) -> None:
         """Registers the Check method."""
         self._interceptors.unary(self._table, _CHECK, self._check)
-        self._catalog.subscribe_table(GATEWAY_PREFIX, self._changed)
-        self._changed(None)
+        self._catalog.follow_table("gateway preload", GATEWAY_PREFIX, self._preload).start()
 
-    def _changed(self, _keys: Iterable[bytes] | None) -> None:
+    def _preload(self, _changes: object) -> None:
         """Preloads the implementation once keys exist. Gateways time out after 0.5 s, and the
         import can take that long on a busy host."""
-        if self._preload_task is None and self._catalog.table(GATEWAY_PREFIX).by_key:
+        if self._preload_task is None:
             self._preload_task = self._member.supervisor.start("gateway preload", self.components)
 
     def _check(self, call: Call) -> UnaryResult:
