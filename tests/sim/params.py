@@ -181,7 +181,7 @@ _RARE_IN_REGISTRY: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
     ("kvstore.registry.limits.WRITE_SLICE_ITEMS", (1, 2)),
     ("kvstore.registry.limits.HEARTBEAT_CHUNK", (1, 2)),
     ("kvstore.registry.health.heartbeats.HEARTBEAT_CHUNK", (1, 2)),
-    ("kvstore.registry.catalog.REBUILD_SLICE_INSTANCES", (1, 3)),
+    ("kvstore.store.member.indexes.key_indexer.SLICE_CHANGES", (1, 3)),
     ("kvstore.registry.lookups.READING_SLICE_INSTANCES", (1, 3)),
     ("kvstore.registry.history.HISTORY_SLICE_RECORDS", (1, 5)),
     ("kvstore.registry.limits.RECENT_DELTAS", (1, 10)),
@@ -393,6 +393,8 @@ def _members(params: Params, rng: Prng) -> None:
         params.bounds["kvstore.store.member.data.snapshot_sender.LIVE_SNAPSHOT_MIN_BYTES"] = 0
     if rng.fork("preferred snapshots").chance(1, 4):
         params.bounds["kvstore.store.member.data.snapshot_sender.REPLAY_COST_BYTES_MIN"] = 0
+    if rng.fork("small batches of chunks").chance(1, 2):
+        params.bounds["kvstore.store.peers.snapshot_transfer.CHUNKS_BATCH_BYTES"] = 1
     params.slow_disk_per_mille = rng.pick((0, 0, 5, 50))
     params.watch_progress_interval_s = rng.pick((0.5, 5.0, 600.0))
     params.hash_check_s = rng.pick((1.0, 10.0))
@@ -571,7 +573,7 @@ def _znodes(params: Params, rng: Prng) -> None:
     if rng.chance(1, 3):
         # Most commits then have too many changes to list, so their events are replayed.
         params.bounds["kvstore.store.statemachine.write_txn.CHANGES_MAX"] = rng.pick((2, 6))
-        params.bounds["kvstore.extensions.zookeeper.tree._REPLAY_SLICE_CHANGES"] = 2
+        params.bounds["kvstore.store.member.indexes.key_indexer.SLICE_CHANGES"] = 2
 
 
 def _damage(params: Params, rng: Prng) -> None:

@@ -38,27 +38,36 @@ class WatchManager:
         self._recent: deque[Delta] = deque()
         self._recent_after = -1
         """`_recent` holds all changes after this revision. Negative until the catalog is loaded."""
-        self._newer = asyncio.Event()
+        self._newer: asyncio.Event | None = None
+        """Set by the next change. It exists only while a request waits for a revision."""
         self._had_leader = True
         self._timer: asyncio.TimerHandle | None = None
         self.on_left: Callable[[Subscriber], None] = lambda _subscriber: None
         """Called with each subscriber that leaves."""
-        catalog.subscribe(self._on_catalog_change)
+        catalog.follow(
+            "recent changes", self._record, events_only=True, on_gap=self._restart_recent
+        ).start()
 
-    def _on_catalog_change(self, deltas: Sequence[Delta] | None) -> None:
-        if deltas is None:
-            self._recent.clear()
-            self._recent_after = self.catalog.revision
-        else:
-            self._recent.extend(deltas)
-            while len(self._recent) > limits.RECENT_DELTAS:
-                self._recent_after = self._recent.popleft().revision
-        newer, self._newer = self._newer, asyncio.Event()
-        newer.set()
+    def _record(self, deltas: Sequence[Delta]) -> None:
+        self._recent.extend(deltas)
+        while len(self._recent) > limits.RECENT_DELTAS:
+            self._recent_after = self._recent.popleft().revision
+        self._wake_waiting()
+
+    def _restart_recent(self) -> None:
+        self._recent.clear()
+        self._recent_after = self.catalog.revision
+        self._wake_waiting()
+
+    def _wake_waiting(self) -> None:
+        if self._newer is not None:
+            self._newer.set()
+            self._newer = None
 
     async def reached(self, revision: int) -> None:
         """Waits until the catalog has reached `revision`."""
         while self.catalog.revision < revision:
+            self._newer = self._newer or asyncio.Event()
             # Changes to other keys do not set the event.
             await wait_event(self._newer, limits.REVISION_POLL_S)
 

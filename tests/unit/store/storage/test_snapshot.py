@@ -14,6 +14,7 @@ from kvstore.store.storage.errors import CopyCanceledError, DiskError, SnapshotC
 from kvstore.store.storage.limits import THROTTLED_WRITE_BYTES
 from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.snapshot import (
+    FrameDecoder,
     SnapshotHeader,
     SnapshotWriter,
     extract_to,
@@ -115,6 +116,25 @@ def test_every_truncation_and_appended_byte_is_detected(disk: FakeDisk) -> None:
                 look(disk, path)
 
 
+def decode(content: bytes, piece_bytes: int) -> list[bytes]:
+    decoder, payloads = FrameDecoder(DIRECTORY), []
+    for start in range(0, len(content), piece_bytes):
+        payloads += map(b"".join, decoder.feed(content[start : start + piece_bytes]))
+    decoder.finish()
+    return payloads
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 7, 1000])
+def test_pieces_of_any_size_are_decoded_and_verified(disk: FakeDisk, piece_bytes: int) -> None:
+    content = bytes(disk.content(make(disk, 5, b"image " * 5)))
+    assert decode(content, piece_bytes)[1:] == [b"image " * 5]
+    for at in range(len(content)):
+        flipped = content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]
+        for corrupt in (flipped, content[:at], content + content[: at + 1]):
+            with pytest.raises(SnapshotCorruptError):
+                decode(corrupt, piece_bytes)
+
+
 def test_prune_does_not_count_snapshots_that_are_ahead_of_the_state(disk: FakeDisk) -> None:
     paths = [make(disk, index) for index in (5, 10, 16, 100, 200)]
     assert prune(disk, DIRECTORY, keep=2, newest=paths[2]) == [paths[0]]
@@ -185,7 +205,8 @@ def test_corrupt_or_unexpected_snapshot_is_not_accepted(disk: FakeDisk) -> None:
     raw[-1] ^= 1
     with SnapshotReceiver(disk, there, there / "store", index=5, term=3) as receiver:
         receiver.write([bytes(raw)])
-        receiver.extract([bytes(raw)])
+        with pytest.raises(SnapshotCorruptError):
+            receiver.extract([bytes(raw)])
         receiver.sync()
         with pytest.raises(SnapshotCorruptError):
             receiver.finish()
