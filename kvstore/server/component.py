@@ -17,8 +17,7 @@ from kvstore.server.settings import Settings
 from kvstore.store.member.member import Member
 
 if TYPE_CHECKING:
-    from aiohttp.typedefs import Middleware
-
+    from kvstore.frontends.http.application import Middleware
     from kvstore.frontends.http.context import ServerContext
 
 
@@ -40,7 +39,7 @@ class ComponentContext:
     trusted_cas: tuple[str, ...]
     """The CA files against which the member verifies clients and peers."""
     http_context: Callable[[], ServerContext]
-    """Returns what HTTP handlers need. aiohttp must already be loaded."""
+    """Returns what HTTP handlers need. Their modules must already be loaded."""
     middlewares: list[Middleware] = field(default_factory=list)
     """Middlewares for the HTTP APIs, outermost first."""
     until_shutdown: list[AbstractAsyncContextManager[object]] = field(default_factory=list)

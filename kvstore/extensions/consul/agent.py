@@ -45,7 +45,6 @@ from kvstore.extensions.consul.http.body_fields import (
     read,
 )
 from kvstore.extensions.consul.http.filtering import AGENT_SERVICES, CHECKS
-from kvstore.extensions.consul.http.long_poll import subscription
 from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.http.response import (
     DENIED,
@@ -329,7 +328,7 @@ class AgentReads:
         if row["ContentHash"] != req.text("hash") or not req.request.may_wait:
             return ConsulResult(row, headers={"X-Consul-Contenthash": row["ContentHash"]})
         change_index, topic = self._view.change_index, topic_of("node", node.name)
-        return req.wait(subscription(partial(change_index.wait, topic, change_index.index(topic))))
+        return req.wait(partial(change_index.subscribe, topic, change_index.index(topic)))
 
     async def _health_by_id(self, req: ConsulRequest) -> ConsulResult:
         await self._reader.ready(req)

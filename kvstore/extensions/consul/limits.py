@@ -45,7 +45,7 @@ TOPICS_MAX: Final = 100_000
 """Maximum number of topics with their own index. All others share the index of the most recently
 evicted topic."""
 WAKEUPS_PER_ITERATION: Final = 20
-"""Waits on the catalog that a change ends per event loop iteration."""
+"""The tasks, such as those that monitor sessions, that a change wakes per event loop iteration."""
 INDEXED_PER_ITERATION: Final = 100
 """Changed instances indexed per event loop iteration. Each takes about 50 µs."""
 

@@ -169,15 +169,6 @@ class KeyValues:
             read = Read(start, partial(self._retry_denied, read), caller, short)
         self._queue_read(read, linearizable)
 
-    def confirm(self, ready: Callable[[EtcdError | None], None]) -> None:
-        """Like `Member.linearize`, but calls `ready` with None or the error. A leader change fails
-        it."""
-        if self._disk.fenced:
-            ready(self._disk.problem)
-        else:
-            self._core.confirm(ready)
-            self._loop.wake()
-
     def _queue_read(self, read: Read, linearizable: bool) -> None:
         self._core.read(read, linearizable=linearizable)
         self._loop.wake()

@@ -23,7 +23,6 @@ from kvstore.extensions.consul.catalog.lookups import serialize
 from kvstore.extensions.consul.catalog.view import ConsulView
 from kvstore.extensions.consul.http.body_fields import ACL_CHECK, ACL_RECORDS, read
 from kvstore.extensions.consul.http.consistency import confirm_read
-from kvstore.extensions.consul.http.long_poll import subscription
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, Handler
 from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, prefix_end
@@ -96,7 +95,7 @@ class AclEndpoints:
                 await confirm_read(self._context.member, req)
             blocks = wait_end is None and req.index > 0 and req.request.method == "GET"
             if blocks and req.index >= self._revision:
-                return req.wait(subscription(partial(self._change_index.wait, _TOPIC, req.index)))
+                return req.wait(partial(self._change_index.subscribe, _TOPIC, req.index))
         await req.authenticate(self._context.authenticator)
         if not self._users.state.enabled:
             raise ApiError(

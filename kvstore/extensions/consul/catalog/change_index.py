@@ -7,14 +7,18 @@ member misses no changes; at worst it gets one redundant response.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Awaitable, Hashable, Iterable
+import asyncio
+from collections.abc import Hashable, Iterable
 from functools import partial
+from typing import Final
 
 from kvstore.extensions.consul import limits
-from kvstore.extensions.consul.http.long_poll import BatchWaker, Waiters, completed_wait
+from kvstore.extensions.consul.catalog.batch_waker import BatchWaker
+from kvstore.frontends.http.interface import Unsubscribe, Wake
 
 type Topic = Hashable
+
+_BEYOND_ANY_INDEX: Final = 10**20
 
 
 class ChangeIndex:
@@ -26,7 +30,8 @@ class ChangeIndex:
         self._indexes: dict[Topic, int] = {}
         """Indexes by topic, ordered from least to most recently changed."""
         self._waker = BatchWaker(limits.WAKEUPS_PER_ITERATION)
-        self._waiting: dict[Topic, Waiters] = {}
+        self._waiting: dict[Topic, dict[Wake, int]] = {}
+        """The function that ends each wait, and the index that a change must exceed."""
         self.closed = False
         """Once set, requests no longer block."""
 
@@ -40,7 +45,7 @@ class ChangeIndex:
             index = max(revision, self._indexes.pop(topic, self._floor))
             self._indexes[topic] = index
             if topic in self._waiting:
-                self._waiting[topic].changed(index)
+                _wake_older(self._waiting[topic], index)
         while len(self._indexes) > limits.TOPICS_MAX:
             # Evict the least recently changed topic. Raising the floor keeps its index from
             # decreasing.
@@ -51,20 +56,41 @@ class ChangeIndex:
         self._indexes.clear()
         self._floor = max(self._floor, revision)
         for waiters in self._waiting.values():
-            waiters.changed(self._floor)
+            _wake_older(waiters, self._floor)
 
     def close(self) -> None:
         """Wakes all blocked requests and stops further requests from blocking."""
         self.closed = True
         for waiters in self._waiting.values():
-            waiters.changed(math.inf)
+            _wake_older(waiters, _BEYOND_ANY_INDEX)
 
-    def wait(self, topic: Topic, client_index: int, seconds: float) -> Awaitable[bool]:
-        """Waits until the topic's index exceeds `client_index` or the timeout elapses."""
-        if self.closed or self.index(topic) > client_index:
-            return completed_wait(True)
-        waiters = self._waiting.get(topic)
-        if waiters is None:
-            on_empty = partial(self._waiting.pop, topic)
-            waiters = self._waiting[topic] = Waiters(self._waker, on_empty)
-        return waiters.wait(client_index, seconds)
+    def subscribe(self, topic: Topic, last_seen: int, wake: Wake) -> Unsubscribe:
+        """Calls `wake` once the topic's index exceeds `last_seen`. See `Wait`."""
+        self._waiting.setdefault(topic, {})[wake] = last_seen
+        if self.closed or self.index(topic) > last_seen:
+            wake(None)
+        return partial(self._unsubscribe, topic, wake)
+
+    def _unsubscribe(self, topic: Topic, wake: Wake) -> None:
+        waiters = self._waiting[topic]
+        del waiters[wake]
+        if not waiters:
+            del self._waiting[topic]
+
+    async def wait(self, topic: Topic, last_seen: int, seconds: float) -> None:
+        """Like `subscribe`, for a background task. Also returns when the timeout elapses."""
+        loop = asyncio.get_running_loop()
+        woken: asyncio.Future[None] = loop.create_future()
+        timer = loop.call_later(seconds, self._waker.wake, woken)
+        unsubscribe = self.subscribe(topic, last_seen, lambda _: self._waker.wake(woken))
+        try:
+            await woken
+        finally:
+            timer.cancel()
+            unsubscribe()
+
+
+def _wake_older(waiters: dict[Wake, int], index: int) -> None:
+    for wake, last_seen in waiters.items():
+        if last_seen < index:
+            wake(None)

@@ -46,7 +46,6 @@ from kvstore.extensions.consul.catalog.view import (
 )
 from kvstore.extensions.consul.http.consistency import may_be_stale
 from kvstore.extensions.consul.http.filtering import Predicate
-from kvstore.extensions.consul.http.long_poll import subscription
 from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.http.response import ConsulResult, SharedBody, json_body
 from kvstore.extensions.consul.http.row_filter import RowFilter
@@ -309,7 +308,7 @@ class ServiceReader:
         if req.index and request.may_wait:
             await self.view.settle()
             if change_index.index(topic) <= req.index:
-                changed = subscription(partial(change_index.wait, topic, req.index))
+                changed = partial(change_index.subscribe, topic, req.index)
                 return req.wait(changed, is_shared=req.text("near") != "_agent")
         # Catching up follows the wait, so that it also covers the queries that have joined it.
         # A member that is shutting down releases them without a leader.
