@@ -22,7 +22,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from kvstore.base.async_interface import in_background
+from kvstore.base.tasks import in_background
 from kvstore.extensions.consul.catalog.nodes import ConsulNode, NodeCheck, ttl_key
 from kvstore.extensions.consul.checks.definitions import CheckDefinition
 from kvstore.extensions.consul.model.prepared_queries import QUERIES
