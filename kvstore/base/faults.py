@@ -233,7 +233,7 @@ def _fault(name: str, action: str, argument: str | None) -> Fault:
             if number != argument and number.isascii() and number.isdigit():
                 return Fault(name, action, seconds=int(number) * seconds)
         raise ValueError(argument)
-    if action not in ("exit", *_ERRORS):
+    if action != "exit" and action not in _ERRORS:
         raise ValueError(action)
     hit = 0 if argument is None else int(argument)
     if hit < (argument is not None):
