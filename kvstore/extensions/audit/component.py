@@ -9,16 +9,11 @@ from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 
-from kvstore.base.async_interface import load
+from kvstore.base.async_import import load
 from kvstore.extensions.audit.flags import AUDIT_FLAGS, KINDS, AuditSettings
-from kvstore.server.interface import (
-    Component,
-    ComponentContext,
-    ExitCode,
-    ServerStopError,
-    Settings,
-    reject_if,
-)
+from kvstore.server.component import Component, ComponentContext
+from kvstore.server.exits import ExitCode, ServerStopError
+from kvstore.server.settings import Settings, reject_if
 
 
 def configure_audit(settings: Settings, _notes: list[str]) -> Component | None:

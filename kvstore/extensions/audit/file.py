@@ -6,7 +6,7 @@ import logging
 import os
 import stat
 
-from kvstore.base.async_interface import rotate_log
+from kvstore.base.log_rotation import rotate_log
 from kvstore.extensions.audit.flags import AuditSettings
 
 _LOG = logging.getLogger(__name__)

@@ -25,18 +25,15 @@ from kvstore.base.audit_events import (
 )
 from kvstore.base.audit_notes import CURRENT, AuditedRequest
 from kvstore.base.extension import declared, without_secret_path
+from kvstore.base.network.origins import READ_METHODS
 from kvstore.extensions.audit.log import AuditLog
-from kvstore.frontends.grpc.interface import Authenticator, actor_of
-from kvstore.frontends.http.interface import (
-    READ_METHODS,
-    Handler,
-    Middleware,
-    Request,
-    Response,
-    Wait,
-)
-from kvstore.registry.interface import PRINCIPAL
-from kvstore.store.statemachine import AuthState
+from kvstore.frontends.grpc.authentication import Authenticator, actor_of
+from kvstore.frontends.http.application import Handler, Middleware
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response
+from kvstore.frontends.http.wait import Wait
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.store.statemachine.auth.state import AuthState
 
 _DENIALS: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN, HTTPStatus.MISDIRECTED_REQUEST)
 _RULES: Final[list[AuditRules]] = declared("audit_rules")

@@ -16,9 +16,10 @@ from prometheus_client.registry import Collector
 
 from kvstore.base.audit_events import CHANGE, DENIED, FAILED, ITEMS_MAX, LOGIN, Actor, Fields
 from kvstore.base.metrics import by_label
+from kvstore.base.timestamps import rfc3339
 from kvstore.extensions.audit.file import AuditFile
 from kvstore.extensions.audit.flags import AuditSettings
-from kvstore.model.interface import SERVICES_PREFIX, rfc3339
+from kvstore.model.names import SERVICES_PREFIX
 
 _LOG = logging.getLogger(__name__)
 DENIALS_PER_SECOND: Final = 100

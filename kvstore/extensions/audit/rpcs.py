@@ -33,14 +33,11 @@ from kvstore.base.protobuf_wire import bytes_field, read_varint
 from kvstore.errors import EtcdError, UnparsedRequestError, detach
 from kvstore.extensions.audit.log import AuditLog, encode_keys
 from kvstore.extensions.audit.rpc_rules import AUDIT_RULES, DEFAULT_RULE
-from kvstore.frontends.grpc.interface import (
-    RULES,
-    AccessRule,
-    Authenticator,
-    AwaitableCall,
+from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError, actor_of
+from kvstore.frontends.grpc.authorization import RULES, AccessRule
+from kvstore.frontends.grpc.call import (
     BidiMethod,
     Call,
-    LoginNotAppliedError,
     Method,
     MethodTable,
     Session,
@@ -48,11 +45,11 @@ from kvstore.frontends.grpc.interface import (
     StreamMethod,
     StreamWriter,
     UnaryMethod,
-    actor_of,
-    message_types,
 )
+from kvstore.frontends.grpc.delayed_calls import AwaitableCall
+from kvstore.frontends.grpc.service import message_types
 from kvstore.pb.rpc_pb2 import PutRequest
-from kvstore.store.statemachine import Principal
+from kvstore.store.statemachine.auth.principal import Principal
 
 _PUT: Final = "/etcdserverpb.KV/Put"
 _UNPARSABLE: Final = b"\0"

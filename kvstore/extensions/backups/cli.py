@@ -14,20 +14,13 @@ from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Final
 
 import click
 
+from kvstore.base.timestamps import format_second
 from kvstore.cli.backup_files import BackupFile, Candidate, open_local, warn
-from kvstore.cli.interface import (
-    IO,
-    CleanUpCommand,
-    CliError,
-    Decorator,
-    Rows,
-    Session,
-    bad_args,
-    size,
-    takes_one_argument,
-    termination_interrupts,
-    with_options,
-)
+from kvstore.cli.context import Session, takes_one_argument
+from kvstore.cli.exits import IO, CliError, bad_args, termination_interrupts
+from kvstore.cli.go_format import size
+from kvstore.cli.options import CleanUpCommand, Decorator, with_options
+from kvstore.cli.rows import Rows
 from kvstore.errors import EtcdError
 from kvstore.extensions.backups.manifest import SUFFIX, Manifest, backup_name_of
 from kvstore.extensions.backups.objects import (
@@ -38,11 +31,10 @@ from kvstore.extensions.backups.objects import (
     read_chunks,
 )
 from kvstore.extensions.backups.selection import latest_of, of_one_cluster
-from kvstore.model.interface import format_second
 
 if TYPE_CHECKING:
     from kvstore.extensions.backups.destination import Destination
-    from kvstore.server.backups import Target
+    from kvstore.store.backup.history import Target
 
 
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
@@ -174,7 +166,7 @@ class BackupSource(BackupFile):
 
     @classmethod
     def target(cls, options: Mapping[str, Any]) -> Target | None:
-        from kvstore.server.backups import Target
+        from kvstore.store.backup.history import Target
 
         revision, text = options["to_revision"], options["to_time"]
         if text is None:

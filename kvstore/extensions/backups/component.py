@@ -7,7 +7,8 @@ from pathlib import Path
 
 from kvstore.extensions.backups.flags import BACKUP_FLAGS
 from kvstore.extensions.doctor.service import DiagnosticsService
-from kvstore.server.interface import Component, ComponentContext, Settings, UsageError, reject_if
+from kvstore.server.component import Component, ComponentContext
+from kvstore.server.settings import Settings, UsageError, reject_if
 
 
 def configure_backups(settings: Settings, _notes: list[str]) -> Component | None:

@@ -40,7 +40,8 @@ from kvstore.extensions.backups.objects import (
     is_url,
     read_chunks,
 )
-from kvstore.store.backup.interface import StorageError, revision_range
+from kvstore.store.backup.summary import revision_range
+from kvstore.store.storage.errors import StorageError
 
 if TYPE_CHECKING:
     from kvstore.extensions.backups.encryption import Keyring

@@ -19,7 +19,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from kvstore.extensions.backups.objects import BackupError, CorruptBackupError, split_stream
-from kvstore.security.pki_interface import BadFileError, read_keys
+from kvstore.security.pem_files import BadFileError
+from kvstore.security.secret_encryption import read_keys
 from kvstore.store.backup.unpacking import ENCRYPTED_MAGIC as MAGIC
 
 _ID_BYTES: Final = 8

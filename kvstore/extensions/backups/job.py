@@ -21,14 +21,12 @@ from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.lineage import LINEAGE_KEY, lineage_in, new_value, read_request
 from kvstore.extensions.backups.schedule import GoodBackup
 from kvstore.pb import rpc_pb2
-from kvstore.store.member.interface import (
-    ENOUGH_FREE_DISK_BYTES,
-    Member,
-    ReadResult,
-    awaited,
-    start_module,
-)
-from kvstore.store.statemachine import ABSENT, BatchAction, BatchItem
+from kvstore.store.member.callbacks import awaited
+from kvstore.store.member.limits import ENOUGH_FREE_DISK_BYTES
+from kvstore.store.member.member import Member
+from kvstore.store.member.results import ReadResult
+from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchItem
+from kvstore.store.storage.subprocesses import start_module
 
 _LOG = logging.getLogger(__name__)
 

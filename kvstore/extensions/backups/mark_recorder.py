@@ -14,8 +14,8 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
 from kvstore.errors import Code, EtcdError
-from kvstore.store.backup.interface import MARK, MAX_GAP_MS, TimeMark, unpack_marks
-from kvstore.store.member.interface import Member
+from kvstore.store.backup.time_marks import MARK, MAX_GAP_MS, TimeMark, unpack_marks
+from kvstore.store.member.member import Member
 
 _LOG = logging.getLogger(__name__)
 

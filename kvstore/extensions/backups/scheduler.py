@@ -15,7 +15,8 @@ from prometheus_client.registry import Collector
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.job import BackupJobs, JobError
 from kvstore.extensions.backups.schedule import GoodBackup, MemberStatus, newest, next_member
-from kvstore.store.member.interface import BACKUP_STATUS, Member
+from kvstore.store.member.member import Member
+from kvstore.store.member.peer_rpc import BACKUP_STATUS
 
 _LOG = logging.getLogger(__name__)
 

@@ -57,10 +57,13 @@ from kvstore.extensions.consul.http.response import (
 from kvstore.extensions.consul.http.row_filter import filter_of
 from kvstore.extensions.consul.model.services import instance_of, service_name_of
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import NO_HEADERS, ServerContext, Wait
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.response import NO_HEADERS
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.interface import WEIGHT_MAX, is_wildcard
-from kvstore.registry.interface import CatalogEntry
+from kvstore.frontends.http.wait import Wait
+from kvstore.model.addresses import is_wildcard
+from kvstore.model.limits import WEIGHT_MAX
+from kvstore.registry.catalog_entries import CatalogEntry
 
 _LOG = logging.getLogger(__name__)
 

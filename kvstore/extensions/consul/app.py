@@ -28,10 +28,8 @@ from kvstore.extensions.consul.sessions.lock_delays import LockDelays
 from kvstore.extensions.consul.snapshot.endpoints import SnapshotEndpoints
 from kvstore.extensions.consul.storage import Leases
 from kvstore.extensions.consul.txn import TxnEndpoint
-from kvstore.frontends.http.interface import (
-    Application,
-    ServerContext,
-)
+from kvstore.frontends.http.application import Application
+from kvstore.frontends.http.context import ServerContext
 
 
 def make_app(context: ServerContext) -> Application:

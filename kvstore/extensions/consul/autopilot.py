@@ -7,14 +7,15 @@ from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
+from kvstore.base.timestamps import rfc3339
 from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog.nodes import node_id
 from kvstore.extensions.consul.cluster import CONSUL_VERSION, Server, servers_of
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult
-from kvstore.frontends.grpc.interface import RaftPosition, fetch_position
-from kvstore.frontends.http.interface import ServerContext
-from kvstore.model.interface import rfc3339
+from kvstore.frontends.grpc.raft_position import fetch_position
+from kvstore.frontends.http.context import ServerContext
+from kvstore.store.member.results import RaftPosition
 from kvstore.store.statemachine.auth.acl import Access
 
 _TRAILING_ENTRIES_MAX: Final = 250

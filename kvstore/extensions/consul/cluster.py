@@ -18,7 +18,7 @@ from kvstore.extensions.consul.http.consistency import confirm_read
 from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.context import ServerContext
 from kvstore.store.statemachine.auth.acl import Access
 
 CONSUL_VERSION: Final = "1.22.0"

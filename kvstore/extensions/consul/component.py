@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, Final
 
-from kvstore.base.async_interface import load
+from kvstore.base.async_import import load
 from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.consul.federation.credentials import UnusableFileError
 from kvstore.extensions.consul.federation.datacenters import (
@@ -18,21 +18,17 @@ from kvstore.extensions.consul.federation.datacenters import (
 )
 from kvstore.extensions.consul.flags import ConsulSettings
 from kvstore.extensions.consul.kv.orphans import delete_orphaned_notes
-from kvstore.frontends.grpc.interface import Call, GrpcService, rpc
+from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb import consul_pb2 as pb
-from kvstore.registry.interface import PRINCIPAL
-from kvstore.server.interface import (
-    Component,
-    ComponentContext,
-    Settings,
-    UsageError,
-    check_advertised,
-    parse_setting,
-    reject_if,
-    serving_api,
-    usage_errors,
-)
-from kvstore.store.member.interface import Member, cleaning_up, earliest_clock_ms
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.server.component import Component, ComponentContext
+from kvstore.server.exits import usage_errors
+from kvstore.server.http import serving_api
+from kvstore.server.settings import Settings, UsageError, parse_setting, reject_if
+from kvstore.server.urls import check_advertised
+from kvstore.store.member.maintenance.cleanup import cleaning_up, earliest_clock_ms
+from kvstore.store.member.member import Member
 
 _RESERVED_PREFIX: Final = "/kvstore/"
 """The key prefix reserved for the cluster's internal data."""

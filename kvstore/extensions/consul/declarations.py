@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.async_interface import load
+from kvstore.base.async_import import load
 from kvstore.base.audit_events import CHANGE, AuditRule, AuditRules, listed
-from kvstore.model.interface import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_of_key
-from kvstore.registry.interface import TableSpec
+from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_of_key
+from kvstore.registry.catalog_tables import TableSpec
 
 if TYPE_CHECKING:
-    from kvstore.server.interface import ComponentContext
+    from kvstore.server.component import ComponentContext
 
 TABLES: Final = (
     TableSpec(CONSUL_CATALOG_PREFIX),  # node records and the keys of TTL checks

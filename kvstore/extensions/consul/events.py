@@ -25,10 +25,11 @@ from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.extensions.consul.kv.watches import KeyWatches, RevisionedResult
 from kvstore.extensions.consul.model.keys import EVENTS, prefix_end
 from kvstore.extensions.consul.storage import Leases, read_listing, read_ranges, write
-from kvstore.frontends.grpc.interface import delete_op, put_op
+from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import ServerContext, Wait
+from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.frontends.http.wait import Wait
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
 
 _FILTERS: Final = {"node": "NodeFilter", "service": "ServiceFilter", "tag": "TagFilter"}

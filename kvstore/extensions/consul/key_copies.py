@@ -25,7 +25,6 @@ from kvstore.extensions.consul.model.keys import (
 )
 from kvstore.extensions.consul.model.prepared_queries import lookup_name
 from kvstore.model.instances import Instance
-from kvstore.model.interface import NODES_PREFIX, node_of_key
 from kvstore.model.key_copies import (
     Copy,
     Excluded,
@@ -35,6 +34,7 @@ from kvstore.model.key_copies import (
     Row,
     Rule,
 )
+from kvstore.model.names import NODES_PREFIX, node_of_key
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.statemachine.consul.records import DELAYS, LOCKS, SESSIONS, Session
 

@@ -47,13 +47,16 @@ from kvstore.extensions.consul.model.prepared_queries import (
     ttl_s_of,
 )
 from kvstore.extensions.consul.storage import read_ranges, read_values, unchanged_since, write
-from kvstore.frontends.grpc.interface import delete_op, put_op
+from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import ServerContext, parse_body
+from kvstore.frontends.http.bodies import parse_body
+from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, ValidationError, label_of
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.foreign_names import label_of
+from kvstore.model.names import ValidationError
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
-from kvstore.registry.interface import ConflictError
+from kvstore.registry.write_path import ConflictError
 from kvstore.store.statemachine.auth.acl import Access
 from kvstore.store.statemachine.consul.records import SESSIONS
 

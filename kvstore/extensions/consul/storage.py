@@ -19,8 +19,9 @@ from kvstore.extensions.consul.model.keys import (
     prefix_end,
     stored_value,
 )
-from kvstore.frontends.grpc.interface import check_quota, put_cost
-from kvstore.frontends.http.interface import BodyTooLargeError, ServerContext
+from kvstore.frontends.grpc.validation import check_quota, put_cost
+from kvstore.frontends.http.bodies import BodyTooLargeError
+from kvstore.frontends.http.context import ServerContext
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -34,10 +35,18 @@ from kvstore.pb.rpc_pb2 import (
     TxnResponse,
     WatchResponse,
 )
-from kvstore.registry.interface import PRINCIPAL, not_written, permit_key
-from kvstore.store.member.interface import Member, ReadResult, awaited, read_metered
-from kvstore.store.statemachine import ApplyResult, CommandKind, Job, StateView, UserPermissions
+from kvstore.registry.authorization import PRINCIPAL, permit_key
+from kvstore.registry.errors import not_written
+from kvstore.store.member.callbacks import awaited
+from kvstore.store.member.member import Member
+from kvstore.store.member.reads.metered_read import read_metered
+from kvstore.store.member.results import ReadResult
+from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.consul.records import LOCKS
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.reads.view import StateView
+from kvstore.store.statemachine.results import ApplyResult
 
 # ---- keys ----------------------------------------------------------------------------------------
 

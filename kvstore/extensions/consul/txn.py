@@ -46,14 +46,13 @@ from kvstore.extensions.consul.kv.operations import (
 from kvstore.extensions.consul.kv.store import KeyStore
 from kvstore.extensions.consul.model.services import instance_of, service_name_of
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import (
-    ServerContext,
-    rule_out_disconnect,
-)
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.interface import ValidationError, instance_key, node_key
+from kvstore.model.names import ValidationError, instance_key, node_key
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.registry.interface import PRINCIPAL, CatalogEntry
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.registry.catalog_entries import CatalogEntry
 from kvstore.store.statemachine.auth.acl import Access
 
 _PART_BYTES: Final = 2048

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from kvstore.base.extension import declared
-from kvstore.cli.interface import size
+from kvstore.cli.go_format import size
 from kvstore.extensions.doctor import availability, exposure, storage
 from kvstore.extensions.doctor.findings import Check, Finding, Findings, not_checked
 from kvstore.extensions.doctor.observations import ClusterObservation

@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import partial
 
-from kvstore.cli.interface import Session
+from kvstore.cli.context import Session
 from kvstore.client.transport.endpoints import Endpoint
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
 from kvstore.extensions.doctor.probe import BACKUP_LISTING_S, Probe

@@ -9,14 +9,10 @@ from typing import BinaryIO, Final
 
 import click
 
-from kvstore.cli.interface import (
-    BAD_CONNECTION,
-    DURATION,
-    ClientCommand,
-    Session,
-    bad_args,
-    importing_grpc,
-)
+from kvstore.cli.context import Session
+from kvstore.cli.exits import BAD_CONNECTION, bad_args
+from kvstore.cli.grpc_log import importing_grpc
+from kvstore.cli.options import DURATION, ClientCommand
 from kvstore.extensions.doctor.checks import CHECKS, run_checks
 
 _EXIT_CODES: Final = {"ok": 0, "unknown": 10, "warning": 11, "critical": 12}

@@ -7,7 +7,8 @@ from typing import Final
 from kvstore.base.extension import installed, prefix_flags
 from kvstore.extensions.doctor.redaction import without_credentials
 from kvstore.extensions.doctor.service import DiagnosticsService
-from kvstore.server.interface import Component, ComponentContext, Settings
+from kvstore.server.component import Component, ComponentContext
+from kvstore.server.settings import Settings
 
 _PUBLIC_TEXT: Final = frozenset(
     {

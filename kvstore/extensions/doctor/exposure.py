@@ -6,9 +6,9 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from kvstore.base.extension import installed
+from kvstore.base.network.peer_policy import PEER_REMEDY, PeerPolicy, is_local_url
 from kvstore.extensions.doctor.findings import Finding, Findings, not_checked
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
-from kvstore.security.interface import PEER_REMEDY, PeerPolicy, is_local_url
 
 _WARNING_DAYS: Final = 30
 _CRITICAL_DAYS: Final = 7

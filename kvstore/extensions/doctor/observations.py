@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from kvstore.cli.interface import AppliedState
+from kvstore.cli.divergence import AppliedState
 
 
 class MetricSamples:

@@ -10,8 +10,11 @@ from contextlib import closing, contextmanager
 from email.utils import parsedate_to_datetime
 from typing import Any, Final, NamedTuple
 
-from kvstore.base.async_interface import connect, member_context
-from kvstore.cli.interface import Session, applied_state, describe_error
+from kvstore.base.network.name_lookups import connect
+from kvstore.base.network.tls_contexts import member_context
+from kvstore.cli.context import Session
+from kvstore.cli.divergence import applied_state
+from kvstore.cli.exits import describe_error
 from kvstore.client import (
     DeadlineError,
     NoLeaderError,

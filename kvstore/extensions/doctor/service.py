@@ -13,10 +13,13 @@ from kvstore.base.audit_events import AuditRules, service_rules
 from kvstore.base.versions import build, build_id
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.doctor.prefix_sizes import PrefixSizes
-from kvstore.frontends.grpc.interface import Call, GrpcService, Interceptors, MethodTable, rpc
+from kvstore.frontends.grpc.call import Call, MethodTable
+from kvstore.frontends.grpc.interceptors import Interceptors
+from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb import diagnostics_pb2 as pb
-from kvstore.store.member.interface import BACKUP_STATUS, Member
-from kvstore.store.statemachine import AuthMethod, Principal
+from kvstore.store.member.member import Member
+from kvstore.store.member.peer_rpc import BACKUP_STATUS
+from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
 
 AUDIT_RULES: Final = AuditRules(service_rules("kvstore.diagnostics.v1.Diagnostics", "Report"))
 _DURATION_MAX_MS: Final = 60_000

@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.base.disk_size import required_disk_bytes
-from kvstore.cli.interface import divergences, size
+from kvstore.cli.divergence import divergences
+from kvstore.cli.go_format import size
 from kvstore.extensions.doctor.findings import Finding, Findings, Severity, not_checked
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation, latency
-from kvstore.store.statemachine import WHEN_FULL_PERCENT
+from kvstore.store.statemachine.quota import WHEN_FULL_PERCENT
 
 _SLOW_FSYNC_S: Final = 0.016
 """The first histogram bound above the recommended 10 ms."""

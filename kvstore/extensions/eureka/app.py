@@ -13,6 +13,7 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import unquote
 
+from kvstore.base.timestamps import rfc3339
 from kvstore.errors import EtcdError
 from kvstore.extensions.eureka.lists import ListCache
 from kvstore.extensions.eureka.reads import ReadEndpoints
@@ -22,16 +23,13 @@ from kvstore.extensions.eureka.request import EurekaRequest
 from kvstore.extensions.eureka.response import RawBodyError, error_response, to_api_error
 from kvstore.extensions.eureka.status_page import StatusPage
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import (
-    Application,
-    AuthenticatedApi,
-    BodyTooLargeError,
-    Request,
-    Response,
-    Route,
-    ServerContext,
-)
-from kvstore.model.interface import ValidationError, rfc3339
+from kvstore.frontends.http.application import Application
+from kvstore.frontends.http.authenticated_api import AuthenticatedApi, Route
+from kvstore.frontends.http.bodies import BodyTooLargeError
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response
+from kvstore.model.names import ValidationError
 
 Handler = Callable[..., Awaitable[Response]]
 """Takes the request and the path segments that match `*` in the route."""

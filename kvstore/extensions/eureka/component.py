@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.base.audit_events import INSTANCE_FIELDS, AuditRules
-from kvstore.server.interface import Component, ComponentContext, Settings, serving_api
+from kvstore.server.component import Component, ComponentContext
+from kvstore.server.http import serving_api
+from kvstore.server.settings import Settings
 
 AUDIT_RULES: Final = AuditRules(
     routes={

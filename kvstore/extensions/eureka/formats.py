@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from kvstore.extensions.eureka.xmltext import instance_xml, text_xml
-from kvstore.frontends.http.interface import accepted_types, quality_of
+from kvstore.frontends.http.headers import accepted_types, quality_of
 
 Envelope = tuple[bytes, bytes]
 """A prefix and a suffix."""

@@ -12,11 +12,12 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.agent.importer.interface import Source, SourceError, SourceSnapshot, limits
+from kvstore.agent.importer import limits
+from kvstore.agent.importer.source import Source, SourceError, SourceSnapshot
 from kvstore.cli.import_sources import HttpSourceKind
 from kvstore.extensions.eureka.model import from_eureka, hash_code, records_in
 from kvstore.model.instances import Instance
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 
 if TYPE_CHECKING:
     from kvstore.agent.importer.http_client import SourceClient

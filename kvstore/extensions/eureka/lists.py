@@ -25,9 +25,11 @@ from kvstore.extensions.eureka.registry_view import (
 )
 from kvstore.frontends.http.api_base import gzip_body
 from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
-from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName
-from kvstore.registry.interface import CacheSection, Catalog, may_read
-from kvstore.store.statemachine import UserPermissions
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
+from kvstore.registry.authorization import may_read
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.response_cache import CacheSection
+from kvstore.store.statemachine.auth.permissions import UserPermissions
 
 THROTTLE_FACTOR: Final = 19
 THROTTLE_MAX_S: Final = 1.0

@@ -15,15 +15,11 @@ from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
-from kvstore.model.instances import Instance, Status
-from kvstore.model.interface import (
-    DEFAULT_NAMESPACE,
-    DURATION_MAX_S,
-    ValidationError,
-    id_of,
-    label_of,
-    short_text,
-)
+from kvstore.model.fields import DEFAULT_NAMESPACE, Status
+from kvstore.model.foreign_names import id_of, label_of, short_text
+from kvstore.model.instances import Instance
+from kvstore.model.limits import DURATION_MAX_S
+from kvstore.model.names import ValidationError
 
 STATUSES: Final = ("DOWN", "OUT_OF_SERVICE", "STARTING", "UNKNOWN", "UP")
 """Eureka's instance statuses."""

@@ -10,19 +10,14 @@ from kvstore.extensions.eureka.registry_view import ListedInstance
 from kvstore.extensions.eureka.request import EurekaRequest, instance_name
 from kvstore.extensions.eureka.response import respond
 from kvstore.frontends.http.api_base import ApiError, gzip_body
-from kvstore.frontends.http.interface import (
-    Dependencies,
-    Response,
-)
-from kvstore.model.interface import DEFAULT_NAMESPACE, id_of
-from kvstore.registry.interface import (
-    ANY_SERVICE,
-    HEALTHY,
-    CacheSection,
-    Catalog,
-    CatalogEntry,
-    may_read,
-)
+from kvstore.frontends.http.response import Dependencies, Response
+from kvstore.model.fields import DEFAULT_NAMESPACE
+from kvstore.model.foreign_names import id_of
+from kvstore.registry.authorization import may_read
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_entries import CatalogEntry
+from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
+from kvstore.registry.selection import HEALTHY
 
 
 class ReadEndpoints:

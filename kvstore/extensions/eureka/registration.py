@@ -15,19 +15,14 @@ from kvstore.extensions.eureka.model import (
 from kvstore.extensions.eureka.request import EurekaRequest, instance_name
 from kvstore.extensions.eureka.response import NO_CONTENT, RawBodyError, empty, respond
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import (
-    Response,
-    ServerContext,
-)
-from kvstore.model.instances import Instance, Reason, Status, check
-from kvstore.model.interface import InstanceName, instance_key, is_wildcard, wildcard_message
-from kvstore.registry.interface import (
-    PRINCIPAL,
-    after_override,
-    after_report,
-    note_instance,
-    permit_key,
-)
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.response import Response
+from kvstore.model.addresses import is_wildcard, wildcard_message
+from kvstore.model.fields import InstanceName, Status
+from kvstore.model.instances import Instance, Reason, check
+from kvstore.model.names import instance_key
+from kvstore.registry.authorization import PRINCIPAL, note_instance, permit_key
+from kvstore.registry.lifecycle import after_override, after_report
 
 
 class WriteEndpoints:

@@ -23,9 +23,12 @@ from typing import Final, NamedTuple
 from kvstore.extensions.eureka.formats import OutputFormat
 from kvstore.extensions.eureka.model import app_of, eureka_status, to_eureka, vips_of
 from kvstore.frontends.http.time_slicing import TimeSlice
+from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.instances import Instance
-from kvstore.model.interface import DEFAULT_NAMESPACE, InstanceName, ServiceName, StandbyRule
-from kvstore.registry.interface import HEALTHY, Catalog, CatalogEntry, Delta
+from kvstore.model.routability import StandbyRule
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_entries import CatalogEntry, Delta
+from kvstore.registry.selection import HEALTHY
 
 WINDOW_S: Final = 180.0
 """How long a change stays in the delta. Clients poll every 30 s."""

@@ -14,17 +14,18 @@ from kvstore.extensions.eureka.model import STATUSES, MalformedRecordError, from
 from kvstore.extensions.eureka.response import parse_error
 from kvstore.extensions.eureka.xmltext import read_xml
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import (
-    AuthenticatedRequest,
+from kvstore.frontends.http.authenticated_api import AuthenticatedRequest
+from kvstore.frontends.http.bodies import parse_body
+from kvstore.frontends.http.headers import (
     accepts_gzip,
     content_type,
     header_list,
     is_json,
-    parse_body,
     parse_unsigned,
 )
-from kvstore.model.instances import Instance, Status
-from kvstore.model.interface import DEFAULT_NAMESPACE, InstanceName, id_of
+from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName, Status
+from kvstore.model.foreign_names import id_of
+from kvstore.model.instances import Instance
 
 BODY_BYTES_MAX: Final = 256 * 1024
 """Maximum size of a request body: four times the largest instance that the registry accepts."""

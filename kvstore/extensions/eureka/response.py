@@ -12,11 +12,9 @@ from kvstore.errors import Code, EtcdError
 from kvstore.extensions.eureka.formats import JSON, OutputFormat
 from kvstore.extensions.eureka.xmltext import text_xml
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import (
-    Request,
-    Response,
-    needs_login,
-)
+from kvstore.frontends.http.authentication import needs_login
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response
 
 _AUTH_CHALLENGE: Final = MappingProxyType(
     {"WWW-Authenticate": 'Basic realm="kvstore", charset="UTF-8"'}

@@ -10,13 +10,11 @@ from kvstore.extensions.eureka.lists import ListCache
 from kvstore.extensions.eureka.model import to_eureka
 from kvstore.extensions.eureka.registry_view import Application, ListedInstance
 from kvstore.extensions.eureka.request import EurekaRequest
-from kvstore.frontends.http.interface import (
-    Response,
-    ServerContext,
-)
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.response import Response
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.interface import DEFAULT_NAMESPACE
-from kvstore.registry.interface import may_read
+from kvstore.model.fields import DEFAULT_NAMESPACE
+from kvstore.registry.authorization import may_read
 
 PAGE_IDS_MAX: Final = 20
 """Maximum number of instance IDs per application and status on the status page."""

@@ -22,10 +22,12 @@ from kvstore.extensions.mesh.services.mesh import MeshApi, MeshComponents
 from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
 from kvstore.extensions.mesh.services.retention import delete_old_records
 from kvstore.extensions.mesh.xds.service import DiscoveryService
-from kvstore.frontends.grpc.interface import GrpcApi
-from kvstore.registry.interface import RegistryService
-from kvstore.server.interface import Component, ComponentContext, Settings, reject_if
-from kvstore.store.member.interface import Member, cleaning_up
+from kvstore.frontends.grpc.services.method_table import GrpcApi
+from kvstore.registry.service import RegistryService
+from kvstore.server.component import Component, ComponentContext
+from kvstore.server.settings import Settings, reject_if
+from kvstore.store.member.maintenance.cleanup import cleaning_up
+from kvstore.store.member.member import Member
 
 _MESH_DOMAIN: Final = re.compile(r"[a-z0-9]([a-z0-9._-]{0,253}[a-z0-9])?")
 """The syntax of a SPIFFE trust domain."""

@@ -18,8 +18,8 @@ from kvstore.extensions.mesh.manifests.parser import decode
 from kvstore.extensions.mesh.names import DEFAULT_SCOPE, Scope, resource_of_key
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.resources.model import AnyResource
-from kvstore.model.interface import ValidationError
-from kvstore.registry.interface import StoredKey
+from kvstore.model.names import ValidationError
+from kvstore.store.member.indexes.key_change import StoredKey
 
 
 class ConfigSnapshot(NamedTuple):

@@ -17,25 +17,22 @@ from kvstore.extensions.mesh.gateway_hostnames import (
     fixed_port_key,
     ports_in,
 )
-from kvstore.frontends.dns.interface import (
+from kvstore.frontends.dns import records
+from kvstore.frontends.dns.answers import (
     ANY,
     SRV,
     AnswerBuilder,
-    AuthorizedCatalog,
     DnsAnswer,
-    DnsServer,
     InstanceSelection,
-    NameKind,
-    ParsedName,
-    Zone,
     add_records,
-    packed_address,
-    records,
-    wire_name,
 )
-from kvstore.model.interface import ADDRESSES_PREFIX, DEFAULT_NAMESPACE, MESH_PREFIX, ServiceName
-from kvstore.registry.interface import Catalog
-from kvstore.server.interface import ComponentContext
+from kvstore.frontends.dns.authorization import AuthorizedCatalog
+from kvstore.frontends.dns.names import NameKind, ParsedName, Zone, packed_address, wire_name
+from kvstore.frontends.dns.server import DnsServer
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.names import ADDRESSES_PREFIX, MESH_PREFIX
+from kvstore.registry.catalog import Catalog
+from kvstore.server.component import ComponentContext
 
 
 def serving_names(server: DnsServer, context: ComponentContext) -> nullcontext[None]:

@@ -10,7 +10,8 @@ import json
 from collections.abc import Iterator
 from typing import Final
 
-from kvstore.model.interface import MESH_PREFIX, ServiceName
+from kvstore.model.fields import ServiceName
+from kvstore.model.names import MESH_PREFIX
 
 GATEWAY: Final = "gateway"
 """Name of the service under which gateways register."""

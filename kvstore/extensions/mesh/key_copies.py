@@ -13,7 +13,6 @@ from kvstore.extensions.mesh.quotas.names import (
     QUOTAS_PREFIX,
     USAGE_PREFIX,
 )
-from kvstore.model.interface import ADDRESSES_PREFIX, MESH_PREFIX
 from kvstore.model.key_copies import (
     AS_IS,
     LOCAL,
@@ -24,6 +23,7 @@ from kvstore.model.key_copies import (
     Row,
     Rule,
 )
+from kvstore.model.names import ADDRESSES_PREFIX, MESH_PREFIX
 from kvstore.pb.kv_pb2 import KeyValue
 
 _IDENTITY: Final = b"/kvstore/identity/"

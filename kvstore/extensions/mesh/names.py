@@ -13,14 +13,9 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.limits import HOST_CHARS_MAX
-from kvstore.model.checks.interface import is_ip
-from kvstore.model.interface import (
-    DEFAULT_NAMESPACE,
-    MESH_PREFIX,
-    ServiceName,
-    ValidationError,
-    check_label,
-)
+from kvstore.model.checks.addresses import is_ip
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.names import MESH_PREFIX, ValidationError, check_label
 
 RESOURCE_NAME_CHARS_MAX: Final = 253
 HOST_CACHE_SIZE: Final = 65_536

@@ -7,11 +7,11 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from kvstore.base.async_interface import load
+from kvstore.base.async_import import load
 from kvstore.extensions.tracing.flags import TracingConfig
 from kvstore.extensions.tracing.grpc_calls import trace_methods
 from kvstore.extensions.tracing.requests import Sampler
-from kvstore.server.interface import ComponentContext
+from kvstore.server.component import ComponentContext
 
 _LOG = logging.getLogger(__name__)
 

@@ -10,7 +10,8 @@ from typing import Final
 
 from kvstore.base.extras import missing_extra
 from kvstore.extensions.tracing.flags import MILLION, TracingConfig
-from kvstore.server.interface import Component, ComponentContext, Settings, reject_if
+from kvstore.server.component import Component, ComponentContext
+from kvstore.server.settings import Settings, reject_if
 
 _ENABLE: Final = "enable-distributed-tracing"
 _PREFIX: Final = "distributed-tracing-"

@@ -25,7 +25,7 @@ from prometheus_client import CollectorRegistry, Counter
 from kvstore.base.protobuf_wire import bytes_field, varint
 from kvstore.extensions.tracing.flags import TracingConfig
 from kvstore.extensions.tracing.requests import RequestTrace
-from kvstore.store.member.interface import Stage
+from kvstore.store.member.stages import Stage
 
 _LOG = logging.getLogger(__name__)
 _SCOPE_NAME: Final = "kvstore"

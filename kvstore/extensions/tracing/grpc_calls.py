@@ -8,8 +8,7 @@ from typing import Any, Final
 
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.tracing.requests import RequestTrace, Sampler
-from kvstore.frontends.grpc.interface import (
-    AwaitableCall,
+from kvstore.frontends.grpc.call import (
     Call,
     Method,
     MethodTable,
@@ -19,7 +18,8 @@ from kvstore.frontends.grpc.interface import (
     UnaryMethod,
     UnaryResult,
 )
-from kvstore.store.member.interface import TraceScope
+from kvstore.frontends.grpc.delayed_calls import AwaitableCall
+from kvstore.store.member.stages import TraceScope
 
 _SERVER_ERRORS: Final = frozenset(
     (

@@ -10,15 +10,11 @@ from http import HTTPMethod, HTTPStatus
 from typing import Final
 
 from kvstore.extensions.tracing.requests import RequestTrace, Sampler
-from kvstore.frontends.http.interface import (
-    Handler,
-    Middleware,
-    Request,
-    Response,
-    TracingMiddleware,
-    Wait,
-)
-from kvstore.store.member.interface import TraceScope
+from kvstore.frontends.http.application import Handler, Middleware, TracingMiddleware
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response
+from kvstore.frontends.http.wait import Wait
+from kvstore.store.member.stages import TraceScope
 
 _PROBES: Final = ("/health", "/livez", "/readyz", "/metrics")
 _ROUTE: Final = re.compile(

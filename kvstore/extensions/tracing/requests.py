@@ -12,7 +12,7 @@ from random import random
 from typing import Final, Protocol
 
 from kvstore.extensions.tracing.flags import MILLION
-from kvstore.store.member.interface import Stage
+from kvstore.store.member.stages import Stage
 
 MAX_STAGES: Final = 128
 """The maximum number of stage spans per request. A blocking request can read many times."""

@@ -11,6 +11,7 @@ from http import HTTPStatus
 from typing import Final, cast
 from urllib.parse import unquote_to_bytes
 
+from kvstore.base.network.origins import is_cross_origin
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.cluster import ClusterHandlers, MemberStats
@@ -27,19 +28,17 @@ from kvstore.extensions.ui.service_list import ServiceList
 from kvstore.extensions.ui.services import HistoryHandlers, ServiceHandlers
 from kvstore.extensions.ui.static_files import StaticFiles
 from kvstore.extensions.ui.write_access import WriteAccess, forbidden
-from kvstore.frontends.http.interface import (
+from kvstore.frontends.http.authenticated_api import (
     Access,
     AuthenticatedApi,
     AuthenticatedRequest,
-    BodyTooLargeError,
-    Request,
-    Response,
     Route,
-    ServerContext,
-    is_cross_origin,
-    status_response,
 )
-from kvstore.model.instances import ValidationError
+from kvstore.frontends.http.bodies import BodyTooLargeError
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response, status_response
+from kvstore.model.names import ValidationError
 
 _LOG = logging.getLogger(__name__)
 Handler = Callable[[ApiRequest], Awaitable[Response]]

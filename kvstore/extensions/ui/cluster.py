@@ -17,12 +17,11 @@ from kvstore.extensions.ui.overview import alarms, cluster_status
 from kvstore.extensions.ui.peer_methods import STATS_METHOD
 from kvstore.extensions.ui.request import ApiRequest
 from kvstore.extensions.ui.response import json_bytes, respond_json
-from kvstore.frontends.grpc.interface import MethodTable, UnaryMethod
-from kvstore.frontends.http.interface import (
-    Response,
-    ServerContext,
-)
-from kvstore.store.member.interface import BACKUP_STATUS, Member
+from kvstore.frontends.grpc.call import MethodTable, UnaryMethod
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.response import Response
+from kvstore.store.member.member import Member
+from kvstore.store.member.peer_rpc import BACKUP_STATUS
 
 
 class ClusterHandlers:

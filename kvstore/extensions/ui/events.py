@@ -19,7 +19,7 @@ from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, cast
 
-from kvstore.base.async_interface import cancel_and_wait, poll_until, wait_event
+from kvstore.base.tasks import cancel_and_wait, poll_until, wait_event
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.keys import key_json, key_value_json
@@ -27,14 +27,13 @@ from kvstore.extensions.ui.overview import alarms, cluster_status
 from kvstore.extensions.ui.request import ApiRequest, reject
 from kvstore.extensions.ui.response import UiApiError, json_text
 from kvstore.extensions.ui.service_list import RowChanges, ServiceList
-from kvstore.frontends.grpc.interface import BidiMethod, CallerInfo, InProcessCalls
-from kvstore.frontends.http.interface import (
-    Response,
-    ServerContext,
-    WriteChunk,
-    parse_unsigned,
-)
-from kvstore.model.interface import ServiceName
+from kvstore.frontends.grpc.call import BidiMethod
+from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.headers import parse_unsigned
+from kvstore.frontends.http.request import WriteChunk
+from kvstore.frontends.http.response import Response
+from kvstore.model.fields import ServiceName
 from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import (
     WatchCreateRequest,
@@ -42,8 +41,9 @@ from kvstore.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvstore.registry.interface import PRINCIPAL, may_read
-from kvstore.store.statemachine import UserPermissions, prefix_end
+from kvstore.registry.authorization import PRINCIPAL, may_read
+from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.tables import prefix_end
 
 _LOG = logging.getLogger(__name__)
 _HEADERS: Final[Mapping[str, str]] = {

@@ -11,10 +11,8 @@ from kvstore.base.extension import declared
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, json_text, respond, respond_json
-from kvstore.frontends.http.interface import (
-    Response,
-    parse_unsigned,
-)
+from kvstore.frontends.http.headers import parse_unsigned
+from kvstore.frontends.http.response import Response
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import (
@@ -25,9 +23,10 @@ from kvstore.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from kvstore.registry.interface import PRINCIPAL
-from kvstore.store.member.interface import read_metered
-from kvstore.store.statemachine import UserPermissions, prefix_end
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.store.member.reads.metered_read import read_metered
+from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.tables import prefix_end
 
 _KV: Final = "/etcdserverpb.KV/"
 

@@ -9,11 +9,9 @@ from typing import Any
 from kvstore.base.audit_notes import note_kind
 from kvstore.extensions.ui.request import ApiRequest, reject
 from kvstore.extensions.ui.response import respond
-from kvstore.frontends.http.interface import (
-    LoginCache,
-    Request,
-    Response,
-)
+from kvstore.frontends.http.authentication import LoginCache
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response
 
 
 class LoginHandlers:

@@ -5,15 +5,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.base.async_interface import load
+from kvstore.base.async_import import load
 from kvstore.base.audit_events import INSTANCE_FIELDS, AuditRules
 from kvstore.extensions.ui.peer_methods import STATS_METHOD
-from kvstore.frontends.http.interface import (
-    Request,
-    Response,
-    ServerContext,
-    Wait,
-)
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response
+from kvstore.frontends.http.wait import Wait
 
 if TYPE_CHECKING:
     from kvstore.extensions.ui.app import WebUi

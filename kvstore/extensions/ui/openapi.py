@@ -10,9 +10,7 @@ from kvstore.extensions.ui.request import BASE, ApiRequest, ApiRoute, Param
 from kvstore.extensions.ui.response import respond
 from kvstore.extensions.ui.routes import ROUTES
 from kvstore.extensions.ui.schemas import NAMES, SCHEMAS
-from kvstore.frontends.http.interface import (
-    Response,
-)
+from kvstore.frontends.http.response import Response
 
 _JSON: Final = "application/json"
 _PROBLEM: Final = {

@@ -9,13 +9,11 @@ from kvstore.extensions.ui.request import ApiRequest, HandlerGroup
 from kvstore.extensions.ui.response import respond
 from kvstore.extensions.ui.service_list import FAILING, HEALTHY, ServiceList
 from kvstore.extensions.ui.write_access import WriteAccess
-from kvstore.frontends.http.interface import (
-    Response,
-    ServerContext,
-)
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.response import Response
 from kvstore.pb.names import alarm_name
-from kvstore.registry.interface import PRINCIPAL
-from kvstore.store.member.interface import Member
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.store.member.member import Member
 
 _CLEARED_BY: Final = {
     "NOSPACE": "kvstore compact REVISION; kvstore defrag --cluster; kvstore alarm disarm",

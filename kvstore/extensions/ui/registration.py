@@ -11,14 +11,16 @@ from kvstore.base.audit_notes import note_kind
 from kvstore.extensions.ui import representations
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, respond
-from kvstore.frontends.http.interface import (
-    Response,
-)
-from kvstore.model.checks.interface import BadAddressError, split_address
-from kvstore.model.instances import ROUTABLE, Instance, Status, ValidationError, decode
-from kvstore.model.interface import DEFAULT_GRACE_S, InstanceName, check_instance_id, instance_key
+from kvstore.frontends.http.response import Response
+from kvstore.model.checks.addresses import BadAddressError, split_address
+from kvstore.model.fields import ROUTABLE, InstanceName, Status
+from kvstore.model.instances import Instance, decode
+from kvstore.model.limits import DEFAULT_GRACE_S
+from kvstore.model.names import ValidationError, check_instance_id, instance_key
 from kvstore.pb import registry_pb2 as pb
-from kvstore.registry.interface import PRINCIPAL, CatalogEntry, permit_key, with_token
+from kvstore.registry.authorization import PRINCIPAL, permit_key
+from kvstore.registry.catalog_entries import CatalogEntry
+from kvstore.registry.ownership import with_token
 
 _HEARTBEAT: Final = "/kvstore.registry.v1.Registry/Heartbeat"
 _OUTPUT_ONLY: Final = frozenset(

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvstore.model.instances import Instance, Status, results_of, to_json
-from kvstore.model.interface import ServiceName, format_time
-from kvstore.registry.interface import (
-    CatalogEntry,
-    Explanation,
-    HistoryEvent,
-    SelfPreservationRecord,
-)
+from kvstore.base.timestamps import format_time
+from kvstore.model.fields import ServiceName, Status
+from kvstore.model.instances import Instance, results_of, to_json
+from kvstore.registry.catalog_entries import CatalogEntry, SelfPreservationRecord
+from kvstore.registry.explanations import Explanation
+from kvstore.registry.history import HistoryEvent
 
 
 def entry(stored: CatalogEntry) -> dict[str, Any]:

@@ -12,17 +12,14 @@ from kvstore.base.audit_notes import note_body
 from kvstore.extensions.ui import limits, schemas
 from kvstore.extensions.ui.response import UiApiError, is_unicode
 from kvstore.extensions.ui.schemas import Schema
-from kvstore.frontends.http.interface import (
-    AuthenticatedRequest,
-    HttpAuthenticator,
-    ServerContext,
-    content_type,
-    is_json,
-    parse_body,
-    parse_unsigned,
-)
-from kvstore.model.interface import InstanceName, ServiceName, check_instance_id, check_label
-from kvstore.registry.interface import may_read
+from kvstore.frontends.http.authenticated_api import AuthenticatedRequest
+from kvstore.frontends.http.authentication import HttpAuthenticator
+from kvstore.frontends.http.bodies import parse_body
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.headers import content_type, is_json, parse_unsigned
+from kvstore.model.fields import InstanceName, ServiceName
+from kvstore.model.names import check_instance_id, check_label
+from kvstore.registry.authorization import may_read
 
 Value = str | int | bool | bytes
 

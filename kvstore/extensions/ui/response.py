@@ -17,12 +17,8 @@ from kvstore.errors import (
     EtcdError,
 )
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import (
-    NO_HEADERS,
-    Dependencies,
-    Response,
-    needs_login,
-)
+from kvstore.frontends.http.authentication import needs_login
+from kvstore.frontends.http.response import NO_HEADERS, Dependencies, Response
 from kvstore.frontends.http.time_slicing import time_sliced
 
 HEADERS: Final = MappingProxyType(

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
-from kvstore.model.interface import FIELDS, Kind, Status, limits
+from kvstore.model import limits
+from kvstore.model.fields import FIELDS, Kind, Status
 
 Schema = Mapping[str, Any]
 

@@ -20,16 +20,12 @@ from typing import Any, Final, NamedTuple
 from kvstore.extensions.ui import limits, representations
 from kvstore.extensions.ui.response import json_text
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.instances import ROUTABLE, Status
-from kvstore.model.interface import ServiceName, routable
-from kvstore.registry.interface import (
-    Catalog,
-    CatalogEntry,
-    Delta,
-    SelfPreservationRecord,
-    may_read,
-)
-from kvstore.store.statemachine import UserPermissions
+from kvstore.model.fields import ROUTABLE, ServiceName, Status
+from kvstore.model.routability import routable
+from kvstore.registry.authorization import may_read
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_entries import CatalogEntry, Delta, SelfPreservationRecord
+from kvstore.store.statemachine.auth.permissions import UserPermissions
 
 FAILING, IMPAIRED, HEALTHY = range(3)
 """Health levels: no instance is routable, some instances have problems, or there are no

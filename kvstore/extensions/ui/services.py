@@ -7,28 +7,21 @@ from typing import Any
 
 from kvstore.base.parsing.go_values import BadValueError, parse_timestamp
 from kvstore.base.result_meter import reserve_for_task
+from kvstore.base.timestamps import format_time
 from kvstore.extensions.ui import limits, representations
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, permit, reject
 from kvstore.extensions.ui.response import TEXT_HEADERS, json_list, json_text, respond, respond_json
 from kvstore.extensions.ui.service_list import ServiceList
-from kvstore.frontends.http.interface import (
-    Dependencies,
-    Response,
-    ServerContext,
-)
-from kvstore.model.interface import InstanceName, ServiceName, format_time
-from kvstore.registry.interface import (
-    EVERYTHING,
-    HEALTHY,
-    RESPONSE_COPIES,
-    CachedLookups,
-    CatalogEntry,
-    ExplainContext,
-    LookupResult,
-    Selection,
-    explain,
-    no_instance,
-)
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.response import Dependencies, Response
+from kvstore.model.fields import InstanceName, ServiceName
+from kvstore.registry.cached_lookups import CachedLookups
+from kvstore.registry.catalog_entries import CatalogEntry
+from kvstore.registry.errors import no_instance
+from kvstore.registry.explanations import ExplainContext, explain
+from kvstore.registry.limits import RESPONSE_COPIES
+from kvstore.registry.lookups import LookupResult
+from kvstore.registry.selection import EVERYTHING, HEALTHY, Selection
 
 
 class ServiceHandlers(HandlerGroup):

@@ -16,14 +16,10 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from kvstore.frontends.http.interface import (
-    Request,
-    Response,
-    accepts_gzip,
-    header_list,
-    not_found,
-    status_response,
-)
+from kvstore.frontends.http.headers import accepts_gzip, header_list
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response, status_response
+from kvstore.frontends.http.router import not_found
 
 _FOLDER: Final = Path(__file__).parent / "static"
 _TYPES: Final = MappingProxyType(

@@ -10,14 +10,10 @@ import re
 from http import HTTPStatus
 from typing import Final
 
+from kvstore.base.network.origins import LOCAL_NAME, address_of, name_of
 from kvstore.extensions.ui.response import UiApiError
-from kvstore.frontends.http.interface import (
-    LOCAL_NAME,
-    Request,
-    ServerContext,
-    address_of,
-    name_of,
-)
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.request import Request
 
 _FORWARDED: Final = re.compile(r"forwarded|via|x-(forwarded|envoy)-.*|x-real-ip|.*-client-ip", re.I)
 """Headers added by proxies. If one is present, the connection's address is the proxy's and not the

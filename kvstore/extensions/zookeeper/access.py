@@ -22,17 +22,14 @@ from kvstore.extensions.zookeeper import auditing
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.messages import Request
 from kvstore.extensions.zookeeper.session import MAX_CREDENTIAL_BYTES, MAX_IDENTITIES
-from kvstore.frontends.grpc.interface import (
-    CallerInfo,
-    GrpcApi,
-    InProcessCalls,
-    actor_of,
-    prefix_end,
-)
+from kvstore.frontends.grpc.authentication import actor_of
+from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.frontends.grpc.keys import prefix_end
+from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.pb import rpc_pb2
-from kvstore.security.interface import digest_of
-from kvstore.store.member.interface import Member
-from kvstore.store.statemachine import AuthMethod, Principal
+from kvstore.security.tokens import digest_of
+from kvstore.store.member.member import Member
+from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
 
 _LOG = logging.getLogger(__name__)
 _WARNING_INTERVAL_S: Final = 10.0

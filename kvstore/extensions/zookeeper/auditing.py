@@ -19,7 +19,14 @@ from kvstore.base.audit_events import (
 )
 from kvstore.extensions.zookeeper.audit_rules import acl_entries, without_secrets
 from kvstore.extensions.zookeeper.messages import Multi, OpCode, Request, Write
-from kvstore.store.statemachine.znodes import Check, Code, Create, CreateMode, Operation, SetAcl
+from kvstore.store.statemachine.znodes.types import (
+    Check,
+    Code,
+    Create,
+    CreateMode,
+    Operation,
+    SetAcl,
+)
 
 API: Final = "zookeeper"
 _ACL_ENTRIES_MAX: Final = 4096

@@ -10,9 +10,9 @@ from time import monotonic
 from typing import Final
 
 from kvstore import __version__
-from kvstore.base.async_interface import shielded
+from kvstore.base.tasks import shielded
 from kvstore.extensions.zookeeper.connection import Listener
-from kvstore.store.member.interface import Member
+from kvstore.store.member.member import Member
 
 _VERSION: Final = f"3.9.0-kvstore-{__version__}, built on 01/01/1970 00:00 UTC"
 """Clients choose features by the number, and some parsers require a date."""

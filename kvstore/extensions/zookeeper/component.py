@@ -11,21 +11,16 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvstore.base.async_interface import load
+from kvstore.base.async_import import load
 from kvstore.base.extension import prefix_flags
 from kvstore.base.memory import SMALL_BYTES
 from kvstore.base.parsing.text_files import read_text
 from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS, ZooKeeperSettings
 from kvstore.extensions.zookeeper.identities import jaas_users
 from kvstore.extensions.zookeeper.import_service import ZooKeeperService
-from kvstore.server.interface import (
-    Component,
-    ComponentContext,
-    Settings,
-    UsageError,
-    reject_if,
-    tls_wrapper,
-)
+from kvstore.server.binding import tls_wrapper
+from kvstore.server.component import Component, ComponentContext
+from kvstore.server.settings import Settings, UsageError, reject_if
 
 _FLAG: Final = "listen-zookeeper"
 _PATH: Final = re.compile(r"(/(?!\.\.?(/|$))[^/\x00-\x1f\x7f-\x9f\ud800-\uf8ff]+)+")

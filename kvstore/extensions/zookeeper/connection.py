@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from time import monotonic
 from typing import Any, Final, Protocol, cast
 
-from kvstore.base.async_interface import read_timeout_s
 from kvstore.base.memory import MEMORY, SMALL_BYTES, Reservation
+from kvstore.base.network.read_timeout import read_timeout_s
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.zookeeper import auditing
 from kvstore.extensions.zookeeper.access import AccessPolicy, ConnectionAccess
@@ -19,9 +19,9 @@ from kvstore.extensions.zookeeper.messages import AddAuth, OpCode, Request, Unsu
 from kvstore.extensions.zookeeper.metrics import ZooKeeperMetrics
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from kvstore.extensions.zookeeper.session import Session
-from kvstore.frontends.grpc.interface import peer_name
-from kvstore.security.interface import certificate_user
-from kvstore.store.statemachine import Principal
+from kvstore.frontends.grpc.http2.client_socket import peer_name
+from kvstore.security.settings import certificate_user
+from kvstore.store.statemachine.auth.principal import Principal
 
 _LOG = logging.getLogger(__name__)
 HANDSHAKE_TIMEOUT_S: Final = 10.0

@@ -6,9 +6,11 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from kvstore.errors import Code, EtcdError
-from kvstore.frontends.grpc.interface import Call, GrpcService, rpc
+from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb import zookeeper_pb2 as pb
-from kvstore.store.statemachine import RAISE_REVISION, CommandKind
+from kvstore.store.statemachine.command import CommandKind
+from kvstore.store.statemachine.features import RAISE_REVISION
 
 _REVISION_MAX: Final = 2**52
 """Metrics and JavaScript clients represent revisions exactly only up to twice this."""

@@ -11,25 +11,23 @@ from typing import Final
 from kvstore import errors
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.tree import Tree
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 from kvstore.pb import zookeeper_pb2 as pb
-from kvstore.store.statemachine import ZOOKEEPER, Job
-from kvstore.store.statemachine.znodes import (
-    ACL_ENTRIES_MAX,
+from kvstore.store.statemachine.features import ZOOKEEPER
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX, GATED_SCHEMES, resolved
+from kvstore.store.statemachine.znodes.paths import is_valid, parent_of
+from kvstore.store.statemachine.znodes.reads import TreeView
+from kvstore.store.statemachine.znodes.records import int32
+from kvstore.store.statemachine.znodes.types import (
     CONFLICTS,
-    GATED_SCHEMES,
     OPEN_ACL,
     PUBLISHED_ACL,
     Acl,
     Code,
     CreateMode,
     Import,
-    TreeView,
     ZnodeError,
-    int32,
-    is_valid,
-    parent_of,
-    resolved,
 )
 
 _NODES_MAX: Final = 128

@@ -36,9 +36,10 @@ from kvstore.extensions.zookeeper.messages import (
     WhoAmI,
     Write,
 )
-from kvstore.store.statemachine import Job
-from kvstore.store.statemachine.znodes import (
-    ACL_ENTRIES_MAX,
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX
+from kvstore.store.statemachine.znodes.records import new_tuple
+from kvstore.store.statemachine.znodes.types import (
     OPEN_ACL,
     Acl,
     Check,
@@ -50,7 +51,6 @@ from kvstore.store.statemachine.znodes import (
     SetAcl,
     SetData,
     Stat,
-    new_tuple,
 )
 
 _INT: Final = struct.Struct(">i")

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
-from kvstore.model.instances import Instance, ValidationError
+from kvstore.model.instances import Instance
 from kvstore.model.key_copies import (
     COMMIT_REVISION,
     Copy,
@@ -26,25 +26,22 @@ from kvstore.model.key_copies import (
     Row,
     Rule,
 )
+from kvstore.model.names import ValidationError
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.store.statemachine.znodes import (
+from kvstore.store.statemachine.znodes.paths import Keys, decoded_path, depth_of, parent_of
+from kvstore.store.statemachine.znodes.records import (
     EPHEMERAL,
     PERSISTENT,
-    PUBLISHED_ACL,
-    PUBLISHED_VERSION,
     TTL,
     Counters,
-    Keys,
     NodeRecord,
     counters_value,
-    decoded_path,
-    depth_of,
     int32,
     node_value,
-    parent_of,
     read_counters,
     read_node,
 )
+from kvstore.store.statemachine.znodes.types import PUBLISHED_ACL, PUBLISHED_VERSION
 
 _Get = Callable[[bytes], KeyValue | None]
 _SESSION: Final = "belongs to a ZooKeeper session"

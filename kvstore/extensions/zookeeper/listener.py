@@ -9,14 +9,14 @@ from collections.abc import Awaitable, Callable
 from time import monotonic
 from typing import Final
 
-from kvstore.base.async_interface import ConnectionListener, MakeProtocol
+from kvstore.base.network.listeners import ConnectionListener, MakeProtocol
 from kvstore.extensions.zookeeper.access import AccessPolicy
 from kvstore.extensions.zookeeper.commands import FourLetterCommands
 from kvstore.extensions.zookeeper.connection import Connection
 from kvstore.extensions.zookeeper.metrics import ZooKeeperMetrics
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
-from kvstore.frontends.grpc.interface import GrpcApi
-from kvstore.store.member.interface import Member
+from kvstore.frontends.grpc.services.method_table import GrpcApi
+from kvstore.store.member.member import Member
 
 _LOG = logging.getLogger(__name__)
 _SWEEP_S: Final = 1.0

@@ -8,7 +8,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import NamedTuple
 
-from kvstore.store.statemachine.znodes import Operation
+from kvstore.store.statemachine.znodes.types import Operation
 
 
 class OpCode(IntEnum):

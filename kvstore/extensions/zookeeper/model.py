@@ -20,16 +20,11 @@ from typing import Any, Final
 from urllib.parse import unquote_plus, urlsplit
 
 from kvstore.base.parsing.go_values import as_object
-from kvstore.model.instances import Instance, Status, check, encode
-from kvstore.model.interface import (
-    DEFAULT_NAMESPACE,
-    VALUE_BYTES_MAX,
-    InstanceName,
-    ValidationError,
-    id_of,
-    label_of,
-    short_text,
-)
+from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName, Status
+from kvstore.model.foreign_names import id_of, label_of, short_text
+from kvstore.model.instances import Instance, check, encode
+from kvstore.model.limits import VALUE_BYTES_MAX
+from kvstore.model.names import ValidationError
 
 SERVICES_PATH: Final = "/services"
 DUBBO_PATH: Final = "/dubbo"

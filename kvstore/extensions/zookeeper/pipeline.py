@@ -14,8 +14,9 @@ from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper import jute
 from kvstore.extensions.zookeeper.messages import Ping, Request
 from kvstore.extensions.zookeeper.tree import Tree
-from kvstore.store.statemachine import Job, Principal
-from kvstore.store.statemachine.znodes import Code
+from kvstore.store.statemachine.auth.principal import Principal
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.znodes.types import Code
 
 _LOG = logging.getLogger(__name__)
 

@@ -9,17 +9,17 @@ from kvstore.base.memory import MEMORY, SMALL_BYTES
 from kvstore.extensions.zookeeper import jute, messages
 from kvstore.extensions.zookeeper.pipeline import Client
 from kvstore.extensions.zookeeper.watches import CHILDREN, DATA, KINDS, PERSISTENT, RECURSIVE
-from kvstore.store.statemachine import Job
-from kvstore.store.statemachine.znodes import (
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.znodes.acls import permits
+from kvstore.store.statemachine.znodes.reads import TreeView
+from kvstore.store.statemachine.znodes.types import (
     Acl,
     Code,
     EventType,
     Identity,
     Perm,
-    TreeView,
     Znode,
     ZnodeError,
-    permits,
 )
 
 MAX_MULTI_READ_BYTES: Final = 16 * 1024 * 1024

@@ -11,11 +11,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from kvstore.base.async_interface import wait_event
+from kvstore.base.tasks import wait_event
 from kvstore.extensions.zookeeper.tree import Tree
-from kvstore.store.member.interface import Ages
-from kvstore.store.statemachine import Job
-from kvstore.store.statemachine.znodes import Reap, TreeView
+from kvstore.store.member.maintenance.cleanup import Ages
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.znodes.reads import TreeView
+from kvstore.store.statemachine.znodes.types import Reap
 
 SCAN_INTERVAL_S: Final = 10.0
 _FOLLOWER_DELAY_S: Final = 0.1

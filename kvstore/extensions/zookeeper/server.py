@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from kvstore.base.async_interface import cancel_and_wait
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper import jute
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
@@ -22,8 +22,12 @@ from kvstore.extensions.zookeeper.reaper import Reaper
 from kvstore.extensions.zookeeper.session import Session, WritePolicy
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.extensions.zookeeper.watches import WatchTable
-from kvstore.store.member.interface import MAX_RENEWALS_PER_CALL, Member, Renewal
-from kvstore.store.statemachine.znodes import Acl, NodeEvent, Perm, TreeView, permits
+from kvstore.store.member.leases.calls import Renewal
+from kvstore.store.member.limits import MAX_RENEWALS_PER_CALL
+from kvstore.store.member.member import Member
+from kvstore.store.statemachine.znodes.acls import permits
+from kvstore.store.statemachine.znodes.reads import TreeView
+from kvstore.store.statemachine.znodes.types import Acl, NodeEvent, Perm
 
 _TICK_S: Final = 0.2
 _LEADERLESS_ELECTIONS: Final = 3

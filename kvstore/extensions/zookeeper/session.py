@@ -67,10 +67,29 @@ from kvstore.extensions.zookeeper.reads import (
 from kvstore.extensions.zookeeper.reaper import Reaper
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.extensions.zookeeper.watches import CHILDREN, WatchTable
-from kvstore.store.member.interface import SLICE_S
-from kvstore.store.statemachine import MEMBER, ApplyResult, AuthState, CommandKind, Job, StateView
-from kvstore.store.statemachine.znodes import (
-    GATED_SCHEMES,
+from kvstore.store.member.limits import SLICE_S
+from kvstore.store.statemachine.auth.principal import MEMBER
+from kvstore.store.statemachine.auth.state import AuthState
+from kvstore.store.statemachine.command import CommandKind
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.reads.view import StateView
+from kvstore.store.statemachine.results import ApplyResult
+from kvstore.store.statemachine.znodes.acls import GATED_SCHEMES
+from kvstore.store.statemachine.znodes.estimates import WriteEstimator
+from kvstore.store.statemachine.znodes.paths import parent_of
+from kvstore.store.statemachine.znodes.payloads import (
+    Writes,
+    acl_of,
+    close_session_payload,
+    decode_outcomes,
+    encode_writes,
+    move_session_payload,
+    open_session_payload,
+    read_outcome,
+    write_cost,
+)
+from kvstore.store.statemachine.znodes.reads import TreeView
+from kvstore.store.statemachine.znodes.types import (
     Acl,
     Code,
     EventType,
@@ -78,19 +97,7 @@ from kvstore.store.statemachine.znodes import (
     Operation,
     Outcome,
     SessionRecord,
-    TreeView,
-    WriteEstimator,
-    Writes,
     ZnodeError,
-    acl_of,
-    close_session_payload,
-    decode_outcomes,
-    encode_writes,
-    move_session_payload,
-    open_session_payload,
-    parent_of,
-    read_outcome,
-    write_cost,
 )
 
 MAX_STEP_REQUESTS: Final = 256

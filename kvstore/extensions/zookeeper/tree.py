@@ -12,36 +12,33 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from kvstore.base.async_interface import TaskSet, cancel_and_wait
+from kvstore.base.tasks import TaskSet, cancel_and_wait
 from kvstore.errors import NO_SPACE, EtcdError, detach
-from kvstore.store.member.interface import Member, read_metered
-from kvstore.store.statemachine import (
-    MEMBER,
-    ZOOKEEPER,
-    ZOOKEEPER_SECURITY,
-    Change,
-    CommandKind,
-    Job,
-    StateView,
-)
-from kvstore.store.statemachine.znodes import (
-    GATED_SCHEMES,
-    SUPER,
-    Keys,
-    NodeEvent,
-    Operation,
-    Outcome,
-    TreeView,
+from kvstore.store.member.member import Member
+from kvstore.store.member.reads.metered_read import read_metered
+from kvstore.store.statemachine.auth.principal import MEMBER
+from kvstore.store.statemachine.command import CommandKind
+from kvstore.store.statemachine.features import ZOOKEEPER, ZOOKEEPER_SECURITY
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.reads.view import StateView
+from kvstore.store.statemachine.results import Change
+from kvstore.store.statemachine.znodes.acls import GATED_SCHEMES
+from kvstore.store.statemachine.znodes.paths import Keys
+from kvstore.store.statemachine.znodes.payloads import (
     acl_of,
-    changed_session,
     close_session_payload,
-    ended_session,
-    node_events,
     read_outcome,
-    select_changes,
     write_cost,
     write_payload,
 )
+from kvstore.store.statemachine.znodes.reads import (
+    TreeView,
+    changed_session,
+    ended_session,
+    node_events,
+    select_changes,
+)
+from kvstore.store.statemachine.znodes.types import SUPER, NodeEvent, Operation, Outcome
 
 _LOG = logging.getLogger(__name__)
 

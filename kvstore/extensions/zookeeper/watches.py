@@ -6,8 +6,9 @@ from collections.abc import Hashable
 from typing import Final
 
 from kvstore.base.memory import MEMORY, Reservation
-from kvstore.store.statemachine import Job
-from kvstore.store.statemachine.znodes import EventType, parent_of
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.znodes.paths import parent_of
+from kvstore.store.statemachine.znodes.types import EventType
 
 # The modes of a watcher on a path are a set of these bits.
 CHILDREN: Final = 1

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.base.metrics import Metrics
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX
-from kvstore.model.interface import CONSUL_CATALOG_PREFIX
+from kvstore.model.names import CONSUL_CATALOG_PREFIX
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.member import Member
 from tests.support.ports import free_ports

@@ -15,12 +15,14 @@ from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.keys import ROOT, key_text, prefix_end
 from kvstore.extensions.consul.model.services import service_name_of, service_of
 from kvstore.extensions.consul.storage import kv_prefix
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.context import ServerContext
+from kvstore.model.fields import DEFAULT_NAMESPACE
 from kvstore.model.instances import Instance
-from kvstore.model.interface import DEFAULT_NAMESPACE, SERVICES_PREFIX
-from kvstore.registry.interface import PRINCIPAL, may_read
-from kvstore.store.statemachine import AuthMethod, Principal, UserPermissions
+from kvstore.model.names import SERVICES_PREFIX
+from kvstore.registry.authorization import PRINCIPAL, may_read
 from kvstore.store.statemachine.auth.acl import Access, RuleSet
+from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
 
 ANONYMOUS_ID: Final = "00000000-0000-0000-0000-000000000002"
 _SERVICES: Final = SERVICES_PREFIX + DEFAULT_NAMESPACE.encode() + b"/"

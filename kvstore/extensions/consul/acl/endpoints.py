@@ -29,18 +29,16 @@ from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, prefix_end
 from kvstore.extensions.consul.model.services import instance_of
 from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import ServerContext, Wait, WaitEnd
+from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.interface import (
-    DEFAULT_NAMESPACE,
-    ServiceName,
-    label_of,
-    node_key,
-    service_prefix,
-)
-from kvstore.registry.interface import PRINCIPAL
-from kvstore.store.statemachine import AuthMethod, UserPermissions
+from kvstore.frontends.http.wait import Wait, WaitEnd
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.foreign_names import label_of
+from kvstore.model.names import node_key, service_prefix
+from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.statemachine.auth.acl import Access
+from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.auth.principal import AuthMethod
 from kvstore.store.statemachine.consul.records import SESSIONS
 
 _LISTS: Final = {"token": "tokens", "role": "roles", "policy": "policies"}

@@ -21,6 +21,7 @@ from uuid import uuid4
 
 import msgpack
 
+from kvstore.base.timestamps import rfc3339
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import ANONYMOUS_ID
@@ -32,13 +33,15 @@ from kvstore.extensions.consul.acl.rules import (
 )
 from kvstore.extensions.consul.http.body_fields import ACL_RECORDS, read
 from kvstore.extensions.consul.http.response import server_error
-from kvstore.frontends.grpc.interface import MemberBarrier, check_quota
+from kvstore.frontends.grpc.member_barrier import MemberBarrier
+from kvstore.frontends.grpc.validation import check_quota
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.interface import ValidationError, milliseconds, rfc3339
-from kvstore.registry.interface import PRINCIPAL
-from kvstore.store.member.interface import Member, earliest_clock_ms
-from kvstore.store.statemachine import MEMBER, AuthChange
+from kvstore.model.names import ValidationError
+from kvstore.model.times import milliseconds
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.store.member.maintenance.cleanup import earliest_clock_ms
+from kvstore.store.member.member import Member
 from kvstore.store.statemachine.auth.acl import (
     ACL_CONFLICT,
     ANONYMOUS_ALIAS,
@@ -48,6 +51,8 @@ from kvstore.store.statemachine.auth.acl import (
     Rule,
     alias_of,
 )
+from kvstore.store.statemachine.auth.changes import AuthChange
+from kvstore.store.statemachine.auth.principal import MEMBER
 
 _LOG = logging.getLogger(__name__)
 type Fields = dict[str, Any]

@@ -14,7 +14,7 @@ from typing import Final
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.batch_waker import BatchWaker
-from kvstore.frontends.http.interface import Unsubscribe, Wake
+from kvstore.frontends.http.wait import Unsubscribe, Wake
 
 type Topic = Hashable
 

@@ -44,17 +44,13 @@ from kvstore.extensions.consul.http.row_filter import filter_of
 from kvstore.extensions.consul.model.instance_data import is_agent_managed
 from kvstore.extensions.consul.model.services import instance_of, tags_of
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import Wait
 from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
+from kvstore.frontends.http.wait import Wait
+from kvstore.model.addresses import is_wildcard, wildcard_message
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.instances import Instance
-from kvstore.model.interface import (
-    DEFAULT_NAMESPACE,
-    ServiceName,
-    ValidationError,
-    is_wildcard,
-    wildcard_message,
-)
-from kvstore.registry.interface import may_read
+from kvstore.model.names import ValidationError
+from kvstore.registry.authorization import may_read
 
 _TRUE: Final = ConsulResult(True)
 

@@ -22,9 +22,9 @@ from kvstore.extensions.consul.http.filtering import CHECKS, HEALTH_SERVICE
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, SharedBody
 from kvstore.extensions.consul.http.row_filter import RowFilter, filter_of
-from kvstore.frontends.http.interface import Wait
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.registry.interface import ANY_UNREPORTED
+from kvstore.frontends.http.wait import Wait
+from kvstore.registry.response_cache import ANY_UNREPORTED
 
 _HEALTHY_TOO: Final = (ANY_STATE, "passing")
 

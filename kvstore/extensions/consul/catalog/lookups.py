@@ -51,19 +51,23 @@ from kvstore.extensions.consul.http.response import ConsulResult, SharedBody, js
 from kvstore.extensions.consul.http.row_filter import RowFilter
 from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.services import service_id_of
-from kvstore.frontends.http.interface import ReadBarrier, ServerContext, Wait, WaitEnd
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.response import ReadBarrier
 from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.frontends.http.wait import Wait, WaitEnd
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.foreign_names import label_of
 from kvstore.model.instances import Instance
-from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, label_of, standby_rule
-from kvstore.registry.interface import (
+from kvstore.model.routability import standby_rule
+from kvstore.registry.authorization import may_read
+from kvstore.registry.catalog_entries import CatalogEntry
+from kvstore.registry.response_cache import (
     ANY_SERVICE,
     ANY_UNREPORTED,
     CacheSection,
-    CatalogEntry,
-    may_read,
     within_account,
 )
-from kvstore.store.statemachine import UserPermissions
+from kvstore.store.statemachine.auth.permissions import UserPermissions
 
 Row = dict[str, Any]
 BuildValue = Callable[[], Awaitable[Any]]

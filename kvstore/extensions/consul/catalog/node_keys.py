@@ -19,24 +19,19 @@ from urllib.parse import unquote
 from kvstore.errors import NO_SPACE, EtcdError, detach
 from kvstore.extensions.consul.catalog.nodes import TTL_PREFIX, ConsulNode, ttl_key
 from kvstore.extensions.consul.storage import Leases, submit
-from kvstore.frontends.grpc.interface import put_op
-from kvstore.model.interface import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_key, node_of_key
+from kvstore.frontends.grpc.keys import put_op
+from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_key, node_of_key
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.registry.interface import (
-    CONTENDED,
-    GROWTH_BYTES_MAX,
-    PRINCIPAL,
-    Catalog,
-    ConflictError,
-    RegistryService,
-    StoredKey,
-    WriteBatcher,
-    permit_key,
-    put_in_reserve,
-)
-from kvstore.store.member.interface import KeyChange
-from kvstore.store.member.interface import Member as MemberRecord
-from kvstore.store.statemachine import CommandKind
+from kvstore.registry.authorization import PRINCIPAL, permit_key
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.changes import WriteBatcher
+from kvstore.registry.errors import CONTENDED
+from kvstore.registry.health.reserve import GROWTH_BYTES_MAX, put_in_reserve
+from kvstore.registry.service import RegistryService
+from kvstore.registry.write_path import ConflictError
+from kvstore.store.member.indexes.key_change import KeyChange, StoredKey
+from kvstore.store.member.member import Member as MemberRecord
+from kvstore.store.statemachine.command import CommandKind
 
 NodeUpdate = Callable[[ConsulNode | None], ConsulNode | None]
 """Maps a node's current record to its new record. None means no record."""

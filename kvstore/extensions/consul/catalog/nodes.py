@@ -22,13 +22,8 @@ from kvstore.extensions.consul.checks.states import (
     with_maintenance,
 )
 from kvstore.model.instances import Instance
-from kvstore.model.interface import (
-    CONSUL_CATALOG_PREFIX,
-    DURATION_MAX_S,
-    VALUE_BYTES_MAX,
-    TooLargeError,
-    ValidationError,
-)
+from kvstore.model.limits import DURATION_MAX_S, VALUE_BYTES_MAX
+from kvstore.model.names import CONSUL_CATALOG_PREFIX, TooLargeError, ValidationError
 
 ALIVE: Final = "serfHealth"
 """The check that every agent node has. Nodes registered directly in the catalog lack it."""

@@ -38,19 +38,16 @@ from kvstore.extensions.consul.model.services import (
     service_id_of,
     with_overridden_tags,
 )
-from kvstore.frontends.grpc.interface import delete_op, put_op, unchanged
+from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
+from kvstore.model.addresses import is_wildcard, wildcard_message
+from kvstore.model.fields import InstanceName
 from kvstore.model.instances import Instance, check, encode
-from kvstore.model.interface import (
-    WEIGHT_MAX,
-    InstanceName,
-    ValidationError,
-    instance_key,
-    is_wildcard,
-    node_key,
-    wildcard_message,
-)
+from kvstore.model.limits import WEIGHT_MAX
+from kvstore.model.names import ValidationError, instance_key, node_key
+from kvstore.model.registration import after_register
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.registry.interface import CatalogEntry, address_and_ports, after_register
+from kvstore.registry.catalog_entries import CatalogEntry
+from kvstore.registry.service import address_and_ports
 
 READING: Final = "get"
 

@@ -46,27 +46,18 @@ from kvstore.extensions.consul.model.services import (
     with_overridden_tags,
 )
 from kvstore.extensions.consul.snapshot.state import is_consul_copy, is_consul_registration
-from kvstore.frontends.http.interface import ServerContext
-from kvstore.model.checks.interface import is_host
+from kvstore.frontends.http.context import ServerContext
+from kvstore.model.checks.addresses import is_host
+from kvstore.model.fields import InstanceName
 from kvstore.model.instances import Instance, check, encode
-from kvstore.model.interface import (
-    CHECK_OUTPUT_BYTES_MAX,
-    InstanceName,
-    TooLargeError,
-    ValidationError,
-    instance_key,
-    node_key,
-)
-from kvstore.registry.interface import (
-    IF_TERM,
-    PRINCIPAL,
-    TERM_ENDED,
-    CatalogEntry,
-    ConflictError,
-    InstanceUpdate,
-    permit_key,
-)
-from kvstore.store.statemachine import MEMBER
+from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
+from kvstore.model.names import TooLargeError, ValidationError, instance_key, node_key
+from kvstore.registry.authorization import PRINCIPAL, permit_key
+from kvstore.registry.catalog_entries import CatalogEntry
+from kvstore.registry.changes import IF_TERM, InstanceUpdate
+from kvstore.registry.errors import TERM_ENDED
+from kvstore.registry.write_path import ConflictError
+from kvstore.store.statemachine.auth.principal import MEMBER
 
 type _Owner = ConsulNode | Instance
 """The node or service that a check belongs to."""

@@ -15,7 +15,7 @@ from kvstore.extensions.consul.model.services import (
     tags_of,
 )
 from kvstore.model.instances import Instance
-from kvstore.registry.interface import CatalogEntry
+from kvstore.registry.catalog_entries import CatalogEntry
 
 Row = dict[str, Any]
 _PROXY: Final = {"Mode": "", "MeshGateway": {}, "Expose": {}}

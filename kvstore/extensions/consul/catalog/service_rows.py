@@ -19,9 +19,12 @@ from kvstore.extensions.consul.catalog.view import ConsulView
 from kvstore.extensions.consul.http.response import json_body
 from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.services import service_id_of, tags_of
+from kvstore.model.fields import ServiceName
 from kvstore.model.instances import Instance
-from kvstore.model.interface import ServiceName, standby_rule
-from kvstore.registry.interface import CacheSection, Catalog, CatalogEntry
+from kvstore.model.routability import standby_rule
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_entries import CatalogEntry
+from kvstore.registry.response_cache import CacheSection
 from kvstore.store.statemachine.auth.acl import RuleSet
 
 _ROW_BUILDERS: Final[Mapping[str, Callable[[CatalogEntry, ConsulNode, str], dict[str, Any]]]] = {

@@ -38,10 +38,11 @@ from kvstore.extensions.consul.model.services import (
     service_of,
     tags_of,
 )
+from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName
 from kvstore.model.instances import Instance
-from kvstore.model.interface import DEFAULT_NAMESPACE, InstanceName
-from kvstore.registry.interface import Catalog, CatalogEntry, Delta
-from kvstore.store.member.interface import Member as MemberRecord
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_entries import CatalogEntry, Delta
+from kvstore.store.member.member import Member as MemberRecord
 
 SERVICES: Final[Topic] = "services"
 """The service list's index advances whenever any instance is added, removed or changed, although

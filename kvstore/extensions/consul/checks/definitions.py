@@ -17,14 +17,10 @@ from kvstore.base.parsing.go_values import format_duration
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.model.checks import check_from_consul
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.model.checks.interface import (
-    CHECKS_MAX,
-    NAME_CHARS_MAX,
-    OUTPUT_BYTES_MAX,
-    BadCheckError,
-    Check,
-)
-from kvstore.model.interface import DURATION_MAX_S, ValidationError
+from kvstore.model.checks.limits import NAME_CHARS_MAX, OUTPUT_BYTES_MAX
+from kvstore.model.checks.spec import BadCheckError, Check
+from kvstore.model.limits import CHECKS_MAX, DURATION_MAX_S
+from kvstore.model.names import ValidationError
 
 _HASH_CHARS: Final = 16
 STATUSES: Final = ("passing", "warning", "critical")

@@ -19,7 +19,7 @@ import logging
 from collections.abc import Iterable
 from functools import partial
 
-from kvstore.base.async_interface import wait_event
+from kvstore.base.tasks import wait_event
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import AGENT_FAILED, ALIVE, ConsulNode
@@ -36,13 +36,15 @@ from kvstore.extensions.consul.checks.states import (
 from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.sessions.checks import SessionChecks
 from kvstore.extensions.consul.storage import Leases
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import Instance
-from kvstore.model.interface import ValidationError
-from kvstore.registry.interface import CRITICAL_TOO_LONG, PRINCIPAL, CatalogEntry
-from kvstore.store.member.interface import Ages, earliest_clock_ms
-from kvstore.store.statemachine import MEMBER
+from kvstore.model.names import ValidationError
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.registry.catalog_entries import CatalogEntry
+from kvstore.registry.lifecycle import CRITICAL_TOO_LONG
+from kvstore.store.member.maintenance.cleanup import Ages, earliest_clock_ms
+from kvstore.store.statemachine.auth.principal import MEMBER
 
 _LOG = logging.getLogger(__name__)
 

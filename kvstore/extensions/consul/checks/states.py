@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from kvstore.base.timestamps import rfc3339
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.checks.definitions import (
     STATUSES,
@@ -35,15 +36,17 @@ from kvstore.extensions.consul.model.instance_data import (
     is_agent_managed,
 )
 from kvstore.extensions.consul.model.services import service_id_of, service_name_of, status_of
-from kvstore.model.checks.interface import CHECKS_MAX, Check, GrpcProbe, HttpProbe, TcpProbe
-from kvstore.model.instances import Instance, Reason, Status, ValidationError
-from kvstore.model.interface import (
+from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, TcpProbe
+from kvstore.model.fields import Status
+from kvstore.model.instances import Instance, Reason
+from kvstore.model.limits import (
     CHECK_OUTPUT_BYTES_MAX,
+    CHECKS_MAX,
     DURATION_MAX_S,
     REASON_CHARS_MAX,
-    milliseconds,
-    rfc3339,
 )
+from kvstore.model.names import ValidationError
+from kvstore.model.times import milliseconds
 
 EXPIRED: Final = "TTL expired"
 _MAINTENANCE_STATUSES: Final = (Status.DRAINING, Status.OUT_OF_SERVICE)

@@ -11,9 +11,10 @@ from typing import Any
 
 import click
 
-from kvstore.agent.interface import AgentAddon, ConfigError, HostAgent, ServiceConfig
+from kvstore.agent.addon import AgentAddon, HostAgent
+from kvstore.agent.config import ConfigError, ServiceConfig
 from kvstore.cli.agent_runner import logging_to_stderr
-from kvstore.cli.interface import Session
+from kvstore.cli.context import Session
 
 _LISTENER_OPTIONS = (
     "consul_endpoints",

@@ -9,7 +9,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvstore.agent.interface import ConfigError, limits
+from kvstore.agent import limits
+from kvstore.agent.config import ConfigError
 from kvstore.base.parsing.text_files import decode
 from kvstore.extensions.consul.hcl import parse_hcl
 

@@ -12,7 +12,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-from kvstore.agent.interface import ConfigError, ServiceConfig, limits
+from kvstore.agent import limits
+from kvstore.agent.config import ConfigError, ServiceConfig
 from kvstore.extensions.consul.checks.definitions import (
     CheckRequest,
     parse_service_checks,
@@ -34,9 +35,9 @@ from kvstore.extensions.consul.limits import FAILED_AGENT_S
 from kvstore.extensions.consul.model.instance_data import AGENT_MANAGED, CONSUL_KEY, consul_data
 from kvstore.extensions.consul.model.services import instance_of
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.model.checks.interface import CommandProbe, validate
+from kvstore.model.addresses import is_wildcard
+from kvstore.model.checks.spec import CommandProbe, validate
 from kvstore.model.instances import check as check_instance
-from kvstore.model.interface import is_wildcard
 
 _SCRIPT_TIMEOUT_S: Final = 30.0
 """Consul's default timeout for script checks."""

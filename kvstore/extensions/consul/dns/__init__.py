@@ -14,8 +14,10 @@ from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
 from kvstore.extensions.consul.dns.remote_cache import RemoteCache
 from kvstore.extensions.consul.dns.zone import ConsulZone
 from kvstore.extensions.consul.federation.datacenters import Datacenters
-from kvstore.frontends.dns.interface import DnsServer, DnsSettings, Responder
-from kvstore.server.interface import ComponentContext
+from kvstore.frontends.dns.responder import Responder
+from kvstore.frontends.dns.server import DnsServer
+from kvstore.frontends.dns.settings import DnsSettings
+from kvstore.server.component import ComponentContext
 
 
 def add_zone(responder: Responder, settings: DnsSettings, remotes: Iterable[str] = ()) -> None:

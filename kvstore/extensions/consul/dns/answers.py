@@ -22,30 +22,29 @@ from kvstore.extensions.consul.model.instance_data import (
     node_address_of,
     node_of,
 )
-from kvstore.frontends.dns.interface import (
+from kvstore.frontends.dns import records
+from kvstore.frontends.dns.answers import (
     AAAA,
     ANY,
     CNAME,
     FAR,
-    NAME_BYTES_MAX,
     NEAR,
     A,
     AnswerBuilder,
     DnsAnswer,
-    IndexKey,
     InstanceSelection,
-    NameKind,
-    ParsedName,
     add_alias,
     add_records,
-    host_wire,
     is_draining,
-    packed_address,
-    records,
-    wire_name,
 )
-from kvstore.model.instances import Instance, Status
-from kvstore.model.interface import NODES_PREFIX, WEIGHT_MAX, routable
+from kvstore.frontends.dns.limits import NAME_BYTES_MAX
+from kvstore.frontends.dns.names import NameKind, ParsedName, host_wire, packed_address, wire_name
+from kvstore.frontends.dns.reverse import IndexKey
+from kvstore.model.fields import Status
+from kvstore.model.instances import Instance
+from kvstore.model.limits import WEIGHT_MAX
+from kvstore.model.names import NODES_PREFIX
+from kvstore.model.routability import routable
 
 _ADDRESS_TAGS: Final[Mapping[int, str]] = {A: "lan_ipv4", AAAA: "lan_ipv6"}
 _CONSUL_FIELD: Final = f'"{CONSUL_KEY}"'.encode()

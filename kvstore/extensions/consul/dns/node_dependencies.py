@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.frontends.dns.interface import CombinedDependency, Dependency
-from kvstore.model.interface import NODES_PREFIX
-from kvstore.registry.interface import Catalog
+from kvstore.frontends.dns.dependencies import CombinedDependency, Dependency
+from kvstore.model.names import NODES_PREFIX
+from kvstore.registry.catalog import Catalog
 
 NODE_BYTES: Final = 20
 """Approximate memory for each node that an answer depends on."""

@@ -26,19 +26,14 @@ from kvstore.extensions.consul.dns.zone import ConsulZone
 from kvstore.extensions.consul.federation.datacenters import Datacenters
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.limits import REMOTE_STALE_TTL_S
-from kvstore.frontends.dns.interface import (
-    CombinedDependency,
-    Deferred,
-    DnsAnswer,
-    DnsSettings,
-    Instances,
-    NameKind,
-    ParsedName,
-    Services,
-    address_of_label,
-)
+from kvstore.frontends.dns.answers import DnsAnswer, Instances, Services
+from kvstore.frontends.dns.dependencies import CombinedDependency
+from kvstore.frontends.dns.name_sources import Deferred
+from kvstore.frontends.dns.names import NameKind, ParsedName, address_of_label
+from kvstore.frontends.dns.settings import DnsSettings
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.foreign_names import label_of
 from kvstore.model.instances import Instance
-from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, label_of
 
 _SERVICES: Final = frozenset((NameKind.SERVICE, NameKind.PORT, NameKind.PROTOCOL))
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from kvstore.base.network.origins import address_of
 from kvstore.base.parsing.go_values import as_object, json_object
 from kvstore.extensions.consul.catalog.nodes import ConsulNode
 from kvstore.extensions.consul.checks.states import checks_of
@@ -27,16 +28,16 @@ from kvstore.extensions.consul.model.prepared_queries import (
     ttl_s_of,
 )
 from kvstore.extensions.consul.model.services import service_of
-from kvstore.frontends.dns.interface import (
-    CombinedDependency,
-    DnsAnswer,
-    ParsedName,
-)
-from kvstore.frontends.http.interface import address_of
+from kvstore.frontends.dns.answers import DnsAnswer
+from kvstore.frontends.dns.dependencies import CombinedDependency
+from kvstore.frontends.dns.names import ParsedName
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.foreign_names import label_of
 from kvstore.model.instances import Instance
-from kvstore.model.interface import DEFAULT_NAMESPACE, NODES_PREFIX, ServiceName, label_of
-from kvstore.registry.interface import Catalog
-from kvstore.store.member.interface import KeyChange, Member
+from kvstore.model.names import NODES_PREFIX
+from kvstore.registry.catalog import Catalog
+from kvstore.store.member.indexes.key_change import KeyChange
+from kvstore.store.member.member import Member
 
 
 class PreparedQueries:

@@ -43,9 +43,11 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.dns.prepared_queries import NODE_META
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter, has_leader
 from kvstore.extensions.consul.model.prepared_queries import ttl_s_of
-from kvstore.frontends.dns.interface import ANSWER_INSTANCES_MAX, Run
-from kvstore.model.instances import Instance, Status
-from kvstore.model.interface import WEIGHT_MAX, ServiceName
+from kvstore.frontends.dns.limits import ANSWER_INSTANCES_MAX
+from kvstore.model.fields import ServiceName, Status
+from kvstore.model.instances import Instance
+from kvstore.model.limits import WEIGHT_MAX
+from kvstore.registry.catalog_indexer import Run
 
 _LOG = logging.getLogger(__name__)
 _versions: Final = count(1)

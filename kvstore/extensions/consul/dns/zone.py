@@ -13,8 +13,9 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from kvstore.frontends.dns.interface import NameKind, ParsedName, Zone, wire_name
-from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, label_of
+from kvstore.frontends.dns.names import NameKind, ParsedName, Zone, wire_name
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.foreign_names import label_of
 
 _KINDS: Final = ("service", "addr", "node", "query")
 _ANY_TAG: Final = frozenset(("tcp", "udp"))

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.base.parsing import text_files
-from kvstore.security.interface import TlsSettings
+from kvstore.security.settings import TlsSettings
 
 _CA_FLAG: Final = "remote-datacenter-ca-file"
 _TOKEN_FLAG: Final = "remote-datacenter-token-file"
@@ -48,7 +48,8 @@ class TlsContextLoader:
 
     def load(self) -> ssl.SSLContext:
         """Builds a new context, and blocks meanwhile. Raises `UnusableFileError`."""
-        from kvstore.security.pki_interface import BadFileError, client_context, read_authorities
+        from kvstore.security.credentials import client_context
+        from kvstore.security.pem_files import BadFileError, read_authorities
 
         try:
             ca_bundle = read_authorities(self._file, _CA_FLAG)[0] if self._file else ""

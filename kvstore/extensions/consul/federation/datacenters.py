@@ -11,7 +11,7 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.base.async_interface import shielded
+from kvstore.base.tasks import shielded
 from kvstore.extensions.consul.federation.credentials import TlsContextLoader, load_token
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.limits import MEASURE_INTERVAL_S

@@ -19,7 +19,7 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import urlsplit
 
-from kvstore.base.async_interface import connect_async
+from kvstore.base.network.name_lookups import connect_async
 from kvstore.extensions.consul.federation.connection import Connection
 from kvstore.extensions.consul.federation.credentials import TlsContextLoader, read_token
 from kvstore.extensions.consul.limits import (
@@ -31,7 +31,7 @@ from kvstore.extensions.consul.limits import (
     REQUESTS_MAX,
     RESPONSE_TIMEOUT_S,
 )
-from kvstore.security.interface import describe_error
+from kvstore.security.handshake_errors import describe_error
 
 _LOG = logging.getLogger(__name__)
 _SAFE: Final = frozenset(("GET", "HEAD", "OPTIONS"))

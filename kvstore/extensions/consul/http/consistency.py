@@ -12,8 +12,8 @@ from typing import Final
 
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.consul.http.request import ConsulRequest
-from kvstore.frontends.http.interface import Subscribe, Unsubscribe, Wait, Wake
-from kvstore.store.member.interface import Member
+from kvstore.frontends.http.wait import Subscribe, Unsubscribe, Wait, Wake
+from kvstore.store.member.member import Member
 
 NO_CLUSTER_LEADER: Final = "No cluster leader"
 """Consul's error for a read without a leader, which clients recognize."""

@@ -25,7 +25,7 @@ import re2
 
 from kvstore.base.parsing.go_values import parse_bool, repetition_error
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.store.statemachine import Job, run
+from kvstore.store.statemachine.jobs import Job, run
 
 type Predicate = Callable[[Any], bool]
 """Returns whether a row matches."""

@@ -19,11 +19,9 @@ from kvstore.extensions.consul.federation.remote import DatacenterUnreachableErr
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import (
-    Request,
-    Response,
-    ServerContext,
-)
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response
 
 FORWARDED_BY_HEADER: Final = "X-Kvstore-Passed-By"
 """Header listing the datacenters that have forwarded the request."""

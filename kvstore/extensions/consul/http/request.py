@@ -12,27 +12,27 @@ from typing import Any, Final
 
 from kvstore.base.audit_notes import note_body
 from kvstore.base.memory import SMALL_BYTES
+from kvstore.base.network.origins import address_of
 from kvstore.base.parsing import fast_json
 from kvstore.base.parsing.go_values import BadValueError, parse_duration
 from kvstore.extensions.consul import limits
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import (
+from kvstore.frontends.http.authentication import HttpAuthenticator
+from kvstore.frontends.http.bodies import (
     PARSE_INLINE_BYTES,
     BodyTooLargeError,
-    HttpAuthenticator,
-    ReadBarrier,
-    Request,
-    ServerContext,
-    Subscribe,
-    Wait,
-    address_of,
     allow_anonymous,
     parse_body,
-    parse_unsigned,
     read_body,
 )
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.headers import parse_unsigned
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import ReadBarrier
 from kvstore.frontends.http.time_slicing import run_sliced
-from kvstore.store.statemachine import Job, UserPermissions
+from kvstore.frontends.http.wait import Subscribe, Wait
+from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.jobs import Job
 
 _DECODE_FAILED: Final = "Request decode failed"
 _LONG_FIELDS: Final = frozenset(

@@ -11,23 +11,23 @@ from typing import Any, Final
 
 import orjson
 
-from kvstore.base.async_interface import shielded
 from kvstore.base.memory import CLIENT, MEMORY, Reservation
+from kvstore.base.tasks import shielded
 from kvstore.errors import USER_EMPTY, Code, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.frontends.http.api_base import ApiError, gzip_body
-from kvstore.frontends.http.interface import (
+from kvstore.frontends.http.authentication import TOKEN_ERRORS
+from kvstore.frontends.http.headers import accepts_gzip
+from kvstore.frontends.http.response import (
     NO_HEADERS,
-    TOKEN_ERRORS,
     Dependencies,
     ReadBarrier,
     Response,
-    Wait,
-    accepts_gzip,
     header_lines,
 )
-from kvstore.registry.interface import RegistryService
+from kvstore.frontends.http.wait import Wait
+from kvstore.registry.service import RegistryService
 
 DENIED: Final = (
     "Permission denied: the token is missing or lacks the required permission. Send a token in "

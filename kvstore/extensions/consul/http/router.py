@@ -31,20 +31,19 @@ from kvstore.extensions.consul.http.response import (
     to_api_error,
 )
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import (
+from kvstore.frontends.http.authenticated_api import (
     Access,
     AuthenticatedApi,
     AuthenticatedRequest,
-    BodyTooLargeError,
-    Request,
-    Response,
     Route,
-    ServerContext,
-    Wait,
-    text_response,
 )
-from kvstore.model.interface import ValidationError
-from kvstore.registry.interface import RegistryService
+from kvstore.frontends.http.bodies import BodyTooLargeError
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response, text_response
+from kvstore.frontends.http.wait import Wait
+from kvstore.model.names import ValidationError
+from kvstore.registry.service import RegistryService
 
 Routes = Mapping[tuple[str, str], Handler]
 """Handlers by method and path, such as ("GET", "catalog/services") and ("GET",

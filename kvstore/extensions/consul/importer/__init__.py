@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import click
 
+from kvstore.cli.exits import bad_args
 from kvstore.cli.import_sources import HttpSourceKind
-from kvstore.cli.interface import bad_args
 
 if TYPE_CHECKING:
     from kvstore.agent.importer.http_client import SourceClient
-    from kvstore.agent.importer.interface import Source
+    from kvstore.agent.importer.source import Source
     from kvstore.cli.service_output.import_report import ImportReporter
     from kvstore.client.aio import AsyncClient
 

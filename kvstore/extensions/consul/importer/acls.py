@@ -19,10 +19,11 @@ from hashlib import sha256
 from typing import Any, Final
 from uuid import NAMESPACE_OID, uuid5
 
+from kvstore.agent.importer import limits
 from kvstore.agent.importer.http_client import SourceClient
-from kvstore.agent.importer.interface import SourceError, limits
+from kvstore.agent.importer.source import SourceError
 from kvstore.cli.service_output.import_report import ImportReporter
-from kvstore.cli.service_output.interface import print_notes
+from kvstore.cli.service_output.present import print_notes
 from kvstore.client.aio import AsyncClient
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.errors import Code, EtcdError

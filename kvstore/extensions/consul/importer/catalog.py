@@ -14,11 +14,12 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 
+from kvstore.agent.importer import limits
 from kvstore.agent.importer.http_client import SourceClient, SourceResponse
 from kvstore.agent.importer.importer import DEFAULT_PREFIX, read_local
-from kvstore.agent.importer.interface import SourceError, SourceSnapshot, limits
-from kvstore.base.async_interface import running
+from kvstore.agent.importer.source import SourceError, SourceSnapshot
 from kvstore.base.parsing.go_values import as_object
+from kvstore.base.tasks import running
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.consul.catalog.nodes import ALIVE, ConsulNode
 from kvstore.extensions.consul.importer.records import RecordCopies, if_permitted
@@ -30,8 +31,9 @@ from kvstore.extensions.consul.model.services import (
     service_id_of,
     status_of,
 )
-from kvstore.model.instances import Instance, Status
-from kvstore.model.interface import NODES_PREFIX, ValidationError, node_key, node_of_key
+from kvstore.model.fields import Status
+from kvstore.model.instances import Instance
+from kvstore.model.names import NODES_PREFIX, ValidationError, node_key, node_of_key
 from kvstore.store.statemachine.consul.records import SESSIONS, Session
 
 _CATALOG: Final = "/v1/catalog/services"

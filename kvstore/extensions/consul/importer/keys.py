@@ -17,15 +17,15 @@ from urllib.parse import quote
 
 from kvstore.agent.importer.http_client import SourceClient
 from kvstore.agent.importer.importer import run_rounds
-from kvstore.agent.importer.interface import SourceError
+from kvstore.agent.importer.source import SourceError
 from kvstore.cli.service_output.import_report import ImportReporter
-from kvstore.cli.service_output.interface import print_notes
+from kvstore.cli.service_output.present import print_notes
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.consul.importer.catalog import INDEX, wait_for_change
 from kvstore.extensions.consul.importer.records import RecordCopies, if_permitted
 from kvstore.extensions.consul.model.keys import NOTES, ConsulEntry, key_text
 from kvstore.extensions.consul.model.prepared_queries import QUERIES, Query, lookup_name, read_query
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 from kvstore.store.statemachine.consul.records import RELEASE
 
 _TOP_LEVEL: Final = "/v1/kv/?recurse&keys&separator=/"

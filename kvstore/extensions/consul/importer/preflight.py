@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from kvstore.agent.importer.destination import member_reports
 from kvstore.agent.importer.http_client import SourceClient
-from kvstore.agent.importer.interface import Source, SourceSnapshot
+from kvstore.agent.importer.source import Source, SourceSnapshot
 from kvstore.cli.service_output.import_report import ImportReporter
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.consul.model.instance_data import consul_data, node_of

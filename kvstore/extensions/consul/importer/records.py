@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Final
 
-from kvstore.agent.importer.interface import limits
-from kvstore.base.async_interface import running
-from kvstore.cli.service_output.interface import print_notes
+from kvstore.agent.importer import limits
+from kvstore.base.tasks import running
+from kvstore.cli.service_output.present import print_notes
 from kvstore.client import Delete, KeyValue, ModRevision, Put
 from kvstore.client.aio import AsyncClient
 from kvstore.errors import REQUEST_TOO_LARGE, Code, EtcdError

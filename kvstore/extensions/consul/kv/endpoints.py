@@ -19,8 +19,9 @@ from kvstore.extensions.consul.kv.watches import KeyWatches, RevisionedResult
 from kvstore.extensions.consul.model.keys import key_text
 from kvstore.extensions.consul.storage import result_meter
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import Wait, rule_out_disconnect
+from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.frontends.http.wait import Wait
 
 _NUMBER_MAX: Final = (1 << 64) - 1
 _SANDBOX: Final = {"Content-Security-Policy": "sandbox", "X-Content-Type-Options": "nosniff"}

@@ -31,9 +31,9 @@ from kvstore.extensions.consul.model.keys import (
 )
 from kvstore.extensions.consul.storage import read_values
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.store.member.interface import Member
-from kvstore.store.statemachine import PUT, Change
+from kvstore.store.member.member import Member
 from kvstore.store.statemachine.consul.records import DELAYS, LOCKS, SESSIONS
+from kvstore.store.statemachine.results import PUT, Change
 
 _CHUNK_KEYS: Final = 1024
 _KEY_OVERHEAD_BYTES: Final = 400

@@ -12,8 +12,8 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from typing import Final, NamedTuple
 
 from kvstore.extensions.consul.model.keys import PENDING, ConsulEntry, StoredEntry, key_text
-from kvstore.store.statemachine import Job
 from kvstore.store.statemachine.consul.records import DELETE, Session
+from kvstore.store.statemachine.jobs import Job
 
 
 class PreconditionError(Exception):

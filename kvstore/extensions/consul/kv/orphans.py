@@ -6,8 +6,10 @@ from functools import partial
 from typing import Final
 
 from kvstore.extensions.consul.model.keys import NOTES, ROOT
-from kvstore.store.member.interface import Member
-from kvstore.store.statemachine import BatchAction, BatchItem, Job, StateView
+from kvstore.store.member.member import Member
+from kvstore.store.statemachine.command import BatchAction, BatchItem
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.reads.view import StateView
 
 _PAGE_KEYS: Final = 100
 

@@ -72,8 +72,9 @@ from kvstore.extensions.consul.storage import (
     unchanged_since,
     write_encoded,
 )
-from kvstore.frontends.grpc.interface import put_cost
-from kvstore.frontends.http.interface import HttpAuthenticator, ServerContext
+from kvstore.frontends.grpc.validation import put_cost
+from kvstore.frontends.http.authentication import HttpAuthenticator
+from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import run_sliced, time_sliced
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -81,11 +82,13 @@ from kvstore.pb.rpc_pb2 import (
     RangeRequest,
     TxnRequest,
 )
-from kvstore.registry.interface import PRINCIPAL, ConflictError, WritePath
-from kvstore.store.member.interface import read_metered
-from kvstore.store.statemachine import Job, StateView, run
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.registry.write_path import ConflictError, WritePath
+from kvstore.store.member.reads.metered_read import read_metered
 from kvstore.store.statemachine.auth.acl import Access
 from kvstore.store.statemachine.consul.records import DELAYS, LOCKS, SESSIONS, Session
+from kvstore.store.statemachine.jobs import Job, run
+from kvstore.store.statemachine.reads.view import StateView
 
 MISSING: Final = ConsulResult(status=404, body=b"", content_type="")
 _ANY_KEY: Final[Callable[[bytes], bool]] = bool  # no key is empty

@@ -28,17 +28,12 @@ from kvstore.extensions.consul.http.consistency import confirm_read, may_be_stal
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, SharedBody
 from kvstore.extensions.consul.storage import Ranges, read_ranges, responses
-from kvstore.frontends.http.interface import (
-    ReadBarrier,
-    ServerContext,
-    Unsubscribe,
-    Wait,
-    WaitEnd,
-    Wake,
-)
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.response import ReadBarrier
+from kvstore.frontends.http.wait import Unsubscribe, Wait, WaitEnd, Wake
 from kvstore.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
-from kvstore.registry.interface import CacheSection
-from kvstore.store.member.interface import Member
+from kvstore.registry.response_cache import CacheSection
+from kvstore.store.member.member import Member
 
 RevisionedResult = tuple[int, ConsulResult]
 """A revision and the response at that revision. Only a single key's response has an index: its

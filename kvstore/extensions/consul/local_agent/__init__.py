@@ -25,24 +25,15 @@ from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from kvstore.agent.interface import (
-    CALL_MAX_S,
-    CALL_MIN_S,
-    HEARTBEATS_PER_TTL,
-    AgentExit,
-    ConfigError,
-    StartError,
-    detect_local_address,
-)
-from kvstore.base.async_interface import (
-    BACKLOG,
-    OriginPolicy,
-    cancel_and_wait,
-    lock_file,
-    member_context,
-    raise_file_limit,
-)
-from kvstore.cli.interface import Session
+from kvstore.agent.config import ConfigError, detect_local_address
+from kvstore.agent.exits import AgentExit, StartError
+from kvstore.agent.limits import CALL_MAX_S, CALL_MIN_S, HEARTBEATS_PER_TTL
+from kvstore.base.file_locks import lock_file
+from kvstore.base.network.listeners import BACKLOG, raise_file_limit
+from kvstore.base.network.origins import OriginPolicy
+from kvstore.base.network.tls_contexts import member_context
+from kvstore.base.tasks import cancel_and_wait
+from kvstore.cli.context import Session
 from kvstore.extensions.consul.catalog.nodes import ConsulNode, agent_id
 from kvstore.extensions.consul.config_files.files import Definitions, read_definitions
 from kvstore.extensions.consul.config_files.services import host_definitions
@@ -58,18 +49,14 @@ from kvstore.extensions.consul.local_agent.members import (
 from kvstore.extensions.consul.local_agent.state import TOKEN_KINDS, LocalState
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import HttpServer, application_of
-from kvstore.model.checks.probe_interface import Prober, ProbeRunner, Scheduler
-from kvstore.model.interface import is_wildcard
-from kvstore.server.interface import (
-    ListenUrl,
-    ServerStopError,
-    bind_all,
-    bind_dns,
-    check_advertised,
-    check_free,
-    parse_listen,
-)
+from kvstore.frontends.http.authenticated_api import application_of
+from kvstore.frontends.http.server import HttpServer
+from kvstore.model.addresses import is_wildcard
+from kvstore.model.checks.probes import Prober
+from kvstore.model.checks.scheduler import ProbeRunner, Scheduler
+from kvstore.server.binding import bind_all, bind_dns, check_free
+from kvstore.server.exits import ServerStopError
+from kvstore.server.urls import ListenUrl, check_advertised, parse_listen
 
 _LOG = logging.getLogger(__name__)
 _PORT_POLL_S: Final = 0.01

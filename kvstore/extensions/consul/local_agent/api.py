@@ -20,6 +20,7 @@ from urllib.parse import quote, unquote, urlencode
 from kvstore import __version__
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.memory import MEMORY, Reservation
+from kvstore.base.network.origins import READ_METHODS
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import agent as member_api
 from kvstore.extensions.consul import limits
@@ -62,12 +63,9 @@ from kvstore.extensions.consul.local_agent.state import (
 )
 from kvstore.extensions.consul.local_agent.sync import CatalogSync
 from kvstore.frontends.http.api_base import ApiError, HttpApi
-from kvstore.frontends.http.interface import (
-    READ_METHODS,
-    BodyTooLargeError,
-    Request,
-    Response,
-)
+from kvstore.frontends.http.bodies import BodyTooLargeError
+from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.response import Response
 from kvstore.frontends.http.time_slicing import time_sliced
 
 _IDEMPOTENT: Final = ("/v1/session/renew/", "/v1/session/destroy/")

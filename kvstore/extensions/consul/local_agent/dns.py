@@ -9,9 +9,11 @@ from collections.abc import Coroutine, Sequence
 from contextlib import AsyncExitStack, closing, suppress
 from typing import Any, Final
 
-from kvstore.base.async_interface import ConnectionListener, TaskSet, resolve_async, try_addresses
+from kvstore.base.network.listeners import ConnectionListener
+from kvstore.base.network.name_lookups import resolve_async, try_addresses
+from kvstore.base.tasks import TaskSet
 from kvstore.extensions.consul import limits
-from kvstore.server.interface import DnsSockets
+from kvstore.server.binding import DnsSockets
 
 Address = tuple[str, int]
 _HEADER_BYTES: Final = 12

@@ -18,7 +18,7 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
-from kvstore.base.async_interface import connect_async
+from kvstore.base.network.name_lookups import connect_async
 from kvstore.errors import CATALOGUE, Code
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import SECRET_HEADER

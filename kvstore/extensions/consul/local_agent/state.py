@@ -24,11 +24,11 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvstore.agent.runtime_interface import LOCAL_HOST
-from kvstore.base.async_interface import shielded
+from kvstore.agent.health import LOCAL_HOST
 from kvstore.base.atomic_files import sync_directory, write_atomic
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.paths import exists
+from kvstore.base.tasks import shielded
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import ALIVE, MAINTENANCE
 from kvstore.extensions.consul.checks.definitions import CheckDefinition, CheckRequest
@@ -37,19 +37,18 @@ from kvstore.extensions.consul.config_files.services import HostDefinitions, che
 from kvstore.extensions.consul.http.body_fields import AGENT_CHECK, AGENT_SERVICE
 from kvstore.extensions.consul.model.services import instance_of, service_of
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.model.checks.interface import (
-    CHECKS_MAX,
-    Check,
+from kvstore.model.checks.scheduler import Scheduler
+from kvstore.model.checks.spec import Check
+from kvstore.model.checks.thresholds import (
     CheckStatus,
     ProbeResult,
     ThresholdState,
     truncate_output,
 )
-from kvstore.model.checks.probe_interface import Scheduler
 from kvstore.model.instances import check as check_instance
 from kvstore.model.instances import encode
-from kvstore.model.interface import VALUE_BYTES_MAX
-from kvstore.registry.interface import address_and_ports
+from kvstore.model.limits import CHECKS_MAX, VALUE_BYTES_MAX
+from kvstore.registry.service import address_and_ports
 
 _LOG = logging.getLogger(__name__)
 _FORMAT: Final = 1

@@ -16,9 +16,10 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
 
-from kvstore.agent.interface import HEARTBEATS_PER_TTL
-from kvstore.agent.runtime_interface import RegistrationRejectedError
-from kvstore.base.async_interface import Backoff, poll_until, wait_event
+from kvstore.agent.limits import HEARTBEATS_PER_TTL
+from kvstore.agent.registration import RegistrationRejectedError
+from kvstore.base.backoff import Backoff
+from kvstore.base.tasks import poll_until, wait_event
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import (
     ALIVE,

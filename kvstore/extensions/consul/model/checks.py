@@ -9,7 +9,8 @@ from string import punctuation
 from typing import Any, Final
 from urllib.parse import quote, unquote_to_bytes
 
-from kvstore.model.checks.interface import (
+from kvstore.model.checks import limits
+from kvstore.model.checks.spec import (
     RESERVED_HEADERS,
     BadCheckError,
     Check,
@@ -17,7 +18,6 @@ from kvstore.model.checks.interface import (
     HttpProbe,
     Probe,
     TcpProbe,
-    limits,
     split_url,
     validate,
 )

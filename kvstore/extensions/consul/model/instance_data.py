@@ -10,8 +10,9 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from kvstore.base.extension import InstanceRules
-from kvstore.model.checks.interface import is_ip
-from kvstore.model.instances import Instance, Status
+from kvstore.model.checks.addresses import is_ip
+from kvstore.model.fields import Status
+from kvstore.model.instances import Instance
 
 _STATUSES: Final = {Status.UP: "passing", Status.DEGRADED: "warning", Status.UNKNOWN: ""}
 CONSUL_KEY: Final = "consul"

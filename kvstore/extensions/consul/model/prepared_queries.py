@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from kvstore.base.parsing.go_values import BadValueError, parse_duration, repetition_error
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 
 QUERIES: Final = b"/kvstore/consul/queries/"
 QUERIES_END: Final = b"/kvstore/consul/queries0"

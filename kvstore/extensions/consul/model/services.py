@@ -28,16 +28,12 @@ from typing import Any, Final
 
 from kvstore.extensions.consul.http.body_fields import STORED_SERVICE
 from kvstore.extensions.consul.model.instance_data import CONSUL_KEY, consul_data, consul_string
-from kvstore.model.checks.interface import is_ip
-from kvstore.model.instances import Instance, Reason, Status
-from kvstore.model.interface import (
-    DEFAULT_NAMESPACE,
-    ValidationError,
-    id_of,
-    label_of,
-    limits,
-    short_text,
-)
+from kvstore.model import limits
+from kvstore.model.checks.addresses import is_ip
+from kvstore.model.fields import DEFAULT_NAMESPACE, Status
+from kvstore.model.foreign_names import id_of, label_of, short_text
+from kvstore.model.instances import Instance, Reason
+from kvstore.model.names import ValidationError
 
 _VERBATIM_FIELDS: Final = (
     "Kind",

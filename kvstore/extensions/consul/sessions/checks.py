@@ -17,17 +17,17 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-from kvstore.base.async_interface import cancel_and_wait
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import ALIVE
 from kvstore.extensions.consul.catalog.view import ConsulView, topic_of
 from kvstore.extensions.consul.checks.states import checks_of
 from kvstore.extensions.consul.storage import Leases
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import ServerContext
-from kvstore.registry.interface import PRINCIPAL, StoredKey
-from kvstore.store.member.interface import KeyChange
-from kvstore.store.statemachine import MEMBER
+from kvstore.frontends.http.context import ServerContext
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.store.member.indexes.key_change import KeyChange, StoredKey
+from kvstore.store.statemachine.auth.principal import MEMBER
 from kvstore.store.statemachine.consul.records import SESSIONS, Session
 
 _LOG = logging.getLogger(__name__)

@@ -22,12 +22,14 @@ from kvstore.extensions.consul.kv.watches import KeyWatches, RevisionedResult
 from kvstore.extensions.consul.model.keys import lease_of, new_id, prefix_end
 from kvstore.extensions.consul.sessions.checks import SessionChecks
 from kvstore.extensions.consul.storage import Leases, Ranges, read_listing, read_values
-from kvstore.frontends.grpc.interface import put_op
+from kvstore.frontends.grpc.keys import put_op
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import ServerContext, Wait
+from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.frontends.http.wait import Wait
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
-from kvstore.registry.interface import CONTENDED, PRINCIPAL, note_key, permit_key
+from kvstore.registry.authorization import PRINCIPAL, note_key, permit_key
+from kvstore.registry.errors import CONTENDED
 from kvstore.store.statemachine.consul.records import DELETE, RELEASE, SESSIONS, Session
 
 _ALL_SESSIONS: Final = ((SESSIONS, prefix_end(SESSIONS)),)

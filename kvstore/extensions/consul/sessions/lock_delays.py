@@ -16,9 +16,10 @@ from typing import Final
 
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul.model.keys import StoredValue
-from kvstore.store.member.interface import Member
-from kvstore.store.statemachine import LOCK_DELAYS, LostLock
+from kvstore.store.member.member import Member
 from kvstore.store.statemachine.consul.records import LOCKS, decode_delay
+from kvstore.store.statemachine.features import LOCK_DELAYS
+from kvstore.store.statemachine.write_txn import LostLock
 
 _RETRY_S: Final = 2.0
 _RETAIN_S: Final = 60.0

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from kvstore.extensions.consul import limits
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 
 KEY: Final = b"key"
 QUERY: Final = b"query"

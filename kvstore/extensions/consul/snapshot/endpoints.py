@@ -8,9 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 
-from kvstore.base.async_interface import shielded
 from kvstore.base.audit_events import READ
 from kvstore.base.audit_notes import note_kind
+from kvstore.base.tasks import shielded
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer
@@ -30,9 +30,9 @@ from kvstore.extensions.consul.snapshot.restore import Records, Restore
 from kvstore.extensions.consul.snapshot.state import StateReader, validate
 from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 from kvstore.store.statemachine.auth.acl import Access
 
 _LOG = logging.getLogger(__name__)

@@ -33,22 +33,20 @@ from kvstore.extensions.consul.snapshot.state import (
     node_in,
 )
 from kvstore.extensions.consul.storage import kv_prefix, unchanged_since, write
-from kvstore.frontends.grpc.interface import delete_op, put_op, unchanged
-from kvstore.frontends.http.interface import ServerContext
+from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
+from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import Instance, Reason, encode_stored
-from kvstore.model.interface import ValidationError, instance_key, node_key
+from kvstore.model.names import ValidationError, instance_key, node_key
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
-from kvstore.registry.interface import (
-    NO_CHECKERS,
-    PRINCIPAL,
-    CatalogEntry,
-    ConflictError,
-    deregistered,
-    encrypt_checks,
-)
-from kvstore.store.member.interface import Member
-from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.registry.catalog_entries import CatalogEntry
+from kvstore.registry.errors import NO_CHECKERS
+from kvstore.registry.health.secrets import encrypt_checks
+from kvstore.registry.lifecycle import deregistered
+from kvstore.registry.write_path import ConflictError
+from kvstore.store.member.member import Member
+from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchFailure, BatchItem
 from kvstore.store.statemachine.consul.records import LOCKS
 
 Records = dict[tuple[bytes, bytes], Record]

@@ -23,9 +23,9 @@ from kvstore.extensions.consul.model.prepared_queries import stored_query
 from kvstore.extensions.consul.snapshot.archive import KEY, NODE, QUERY, SERVICE, Record
 from kvstore.extensions.consul.storage import read_pages
 from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.fields import DEFAULT_NAMESPACE
 from kvstore.model.instances import Instance, decode, encode_stored
-from kvstore.model.interface import (
-    DEFAULT_NAMESPACE,
+from kvstore.model.names import (
     NODES_PREFIX,
     SERVICES_PREFIX,
     ValidationError,
@@ -33,8 +33,8 @@ from kvstore.model.interface import (
     node_of_key,
     split_key,
 )
-from kvstore.registry.interface import decrypt_checks
-from kvstore.store.member.interface import Member
+from kvstore.registry.health.secrets import decrypt_checks
+from kvstore.store.member.member import Member
 from kvstore.store.statemachine.consul.records import LOCKS
 
 PREFIXES: Final = {

@@ -14,18 +14,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from kvstore.agent.interface import (
-    AgentAddon,
+from kvstore.agent.addon import AgentAddon, OptionDecorator, ProxyGroup, combine_options
+from kvstore.agent.config import (
     AgentConfig,
     ConfigError,
     EnvoyConfig,
     MeshConfig,
     OpenPort,
-    OptionDecorator,
-    ProxyGroup,
     ServiceConfig,
     check_port,
-    combine_options,
     parse_flag,
     parse_listen,
     parse_ports,

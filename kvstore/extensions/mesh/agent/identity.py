@@ -39,14 +39,14 @@ from typing import Any, Final, NamedTuple
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from kvstore.agent.interface import limits
-from kvstore.base.async_interface import Backoff
+from kvstore.agent import limits
 from kvstore.base.atomic_files import write_atomic_many
+from kvstore.base.backoff import Backoff
 from kvstore.client import KvError, PermissionDeniedError, identities
 from kvstore.client.aio import AsyncClient
 from kvstore.client.registry import operations
 from kvstore.errors import Code
-from kvstore.security.pki_interface import make_request, new_key, private_pem
+from kvstore.security.certificates import make_request, new_key, private_pem
 
 _LOG = logging.getLogger(__name__)
 _FINAL: Final = frozenset(

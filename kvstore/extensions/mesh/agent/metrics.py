@@ -21,8 +21,8 @@ from prometheus_client.core import (
 )
 from prometheus_client.registry import Collector
 
-from kvstore.agent.interface import AgentExit, StartError
-from kvstore.base.async_interface import OriginPolicy
+from kvstore.agent.exits import AgentExit, StartError
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
 from kvstore.extensions.mesh.agent.envoy.limits import ADMIN_S
 from kvstore.extensions.mesh.traffic_stats import Callee, RequestStats

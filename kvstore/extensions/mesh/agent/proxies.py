@@ -5,15 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from kvstore.agent.interface import (
-    AgentConfig,
-    AgentExit,
-    OpenPort,
-    ServiceConfig,
-    StartError,
-    parse_listen,
-)
-from kvstore.base.async_interface import load
+from kvstore.agent.config import AgentConfig, OpenPort, ServiceConfig, parse_listen
+from kvstore.agent.exits import AgentExit, StartError
+from kvstore.base.async_import import load
 from kvstore.base.extras import missing_extra
 from kvstore.client.aio import AsyncClient
 

@@ -8,15 +8,10 @@ from typing import Any, Final
 
 import click
 
-from kvstore.cli.interface import (
-    INVALID_INPUT,
-    ClientCommand,
-    CliError,
-    Decorator,
-    bad_args,
-    read_input,
-)
-from kvstore.cli.service_output.interface import candidates
+from kvstore.cli.context import read_input
+from kvstore.cli.exits import INVALID_INPUT, CliError, bad_args
+from kvstore.cli.options import ClientCommand, Decorator
+from kvstore.cli.service_output.arguments import candidates
 from kvstore.client.mesh import KINDS, Name
 
 _READ_BYTES_PER_S: Final = 20_000

@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, Final
 
-from kvstore.cli.interface import is_repeated
+from kvstore.cli.go_format import is_repeated
 from kvstore.extensions.mesh.status.summary import with_status
 
 _JSON_FIELDS: Final = ("before", "after")

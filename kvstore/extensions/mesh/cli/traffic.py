@@ -7,17 +7,8 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from kvstore.cli.service_output.interface import (
-    BOLD,
-    DIM,
-    GREEN,
-    RED,
-    YELLOW,
-    Cell,
-    Style,
-    TableView,
-    columns,
-)
+from kvstore.cli.service_output.columns import BOLD, DIM, Cell, Style, columns
+from kvstore.cli.service_output.views import GREEN, RED, YELLOW, TableView
 from kvstore.extensions.mesh.traffic_stats import TrafficEdge, failed_share, short_host
 
 # ---- tables -------------------------------------------------------------------------------------

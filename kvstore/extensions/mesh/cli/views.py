@@ -6,17 +6,8 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
-from kvstore.cli.service_output.interface import (
-    BOLD,
-    CYAN,
-    DIM,
-    GREEN,
-    MAGENTA,
-    RED,
-    YELLOW,
-    Cell,
-    TableView,
-)
+from kvstore.cli.service_output.columns import BOLD, DIM, Cell
+from kvstore.cli.service_output.views import CYAN, GREEN, MAGENTA, RED, YELLOW, TableView
 from kvstore.extensions.mesh.status.summary import summarize
 from kvstore.pb import mesh_pb2 as pb
 

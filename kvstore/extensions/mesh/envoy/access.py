@@ -62,7 +62,7 @@ from kvstore.extensions.mesh.resources.access import (
 from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE, Match, StringMatch
 from kvstore.extensions.mesh.resources.model import MeshResource
 from kvstore.extensions.mesh.resources.settings import Authorizer
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 _ACTIONS: Final = {Action.AUDIT: RBAC.LOG, Action.DENY: RBAC.DENY, Action.ALLOW: RBAC.ALLOW}
 """The actions in evaluation order."""

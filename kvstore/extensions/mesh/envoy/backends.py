@@ -34,9 +34,9 @@ from kvstore.extensions.mesh.resources.registry_entries import (
     ServiceEntry,
     lookup_of,
 )
-from kvstore.model.checks.interface import is_ip
+from kvstore.model.checks.addresses import is_ip
+from kvstore.model.fields import ServiceName
 from kvstore.model.instances import Instance, is_routable
-from kvstore.model.interface import ServiceName
 
 SOCKET_FILE: Final = "unix://"
 """The prefix of a Unix socket address."""

@@ -55,8 +55,9 @@ from kvstore.extensions.mesh.resources.common_types import (
 )
 from kvstore.extensions.mesh.resources.registry_entries import NO_LOCALITY, Locality, Resolution
 from kvstore.extensions.mesh.resources.traffic import Distribution, LocalityBalance
-from kvstore.model.instances import EDS_HEALTH, Instance, Status, is_routable
-from kvstore.model.interface import standby_rule
+from kvstore.model.fields import Status
+from kvstore.model.instances import EDS_HEALTH, Instance, is_routable
+from kvstore.model.routability import standby_rule
 
 IN_MESH: Final = {"tlsMode": "istio"}
 """The metadata of endpoints with an identity, unless a PeerAuthentication disables mutual TLS for

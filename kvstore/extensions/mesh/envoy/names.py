@@ -23,7 +23,7 @@ import re
 from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.names import Host
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 
 OUTBOUND: Final = "outbound"
 INBOUND: Final = "inbound"

@@ -67,7 +67,8 @@ from kvstore.extensions.mesh.envoy.names import CALL, port_number
 from kvstore.extensions.mesh.names import Scope, parse_host
 from kvstore.extensions.mesh.policy.policies import Caller
 from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS
-from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, ValidationError, check_label
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.names import ValidationError, check_label
 
 CALLS_MAX: Final = 1_024
 """Maximum number of upstream hosts per sidecar."""

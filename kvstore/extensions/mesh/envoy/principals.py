@@ -22,7 +22,7 @@ from envoy.type.matcher.v3.value_pb2 import ListMatcher, OrMatcher, ValueMatcher
 from kvstore.extensions.mesh.envoy.matching import text_match
 from kvstore.extensions.mesh.envoy.messages import number
 from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 _SPIFFE: Final = "spiffe://"
 TOKEN_FILTER: Final = "envoy.filters.http.jwt_authn"

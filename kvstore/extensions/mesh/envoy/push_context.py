@@ -53,8 +53,9 @@ from kvstore.extensions.mesh.resources.registry_entries import (
 )
 from kvstore.extensions.mesh.resources.routing import HttpRoute, Retries
 from kvstore.extensions.mesh.resources.traffic import DestinationRule, TrafficPolicy
+from kvstore.model.fields import ServiceName
 from kvstore.model.instances import Instance
-from kvstore.model.interface import ServiceName, ValidationError
+from kvstore.model.names import ValidationError
 
 INSTANCE_ORDER: Final = attrgetter("registered_ms", "service", "id")
 """The sort key that puts the oldest instance first.

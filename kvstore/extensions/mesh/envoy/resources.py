@@ -7,7 +7,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from kvstore.extensions.mesh.resources.model import AnyResource
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 _VERSION_BYTES: Final = 8
 

@@ -72,7 +72,7 @@ from kvstore.extensions.mesh.resources.routing import (
     weighted_targets,
 )
 from kvstore.extensions.mesh.resources.traffic import ConsistentHash
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 RETRY_BUFFER_BYTES: Final = 16_384
 """Request size up to which an inbound sidecar buffers a request so that it can retry it."""

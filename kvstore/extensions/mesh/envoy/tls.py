@@ -38,7 +38,7 @@ from kvstore.extensions.mesh.credentials import Credential
 from kvstore.extensions.mesh.envoy.messages import boolean, packed
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.resources.traffic import ClientTls, ClientTlsMode
-from kvstore.model.checks.interface import is_ip
+from kvstore.model.checks.addresses import is_ip
 
 AUTHORITIES: Final = "authorities"
 """The prefix of legacy SDS names for CA bundles."""

@@ -30,7 +30,7 @@ from kvstore.extensions.mesh.envoy.principals import TOKEN_PAYLOAD
 from kvstore.extensions.mesh.issuers import ISSUERS, KeyRequest
 from kvstore.extensions.mesh.resources.access import JwtRule
 from kvstore.extensions.mesh.resources.common_types import SCHEME_PORTS, StringMatch
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 
 AGENT_KEYS_MS: Final = 60_000
 """How long Envoy caches an issuer's keys from its agent."""

@@ -60,8 +60,9 @@ from kvstore.extensions.mesh.proxyless.resources import routes_of as grpc_routes
 from kvstore.extensions.mesh.resources.access import MutualTls
 from kvstore.extensions.mesh.resources.registry_entries import Resolution
 from kvstore.extensions.mesh.resources.traffic import TrafficPolicy
-from kvstore.model.interface import DEFAULT_NAMESPACE, ServiceName, ValidationError
-from kvstore.store.statemachine import run
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.names import ValidationError
+from kvstore.store.statemachine.jobs import run
 
 _IRRELEVANT: Final = {
     "calls": (),

@@ -31,7 +31,7 @@ from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE, Labe
 from kvstore.extensions.mesh.resources.model import MeshResource
 from kvstore.extensions.mesh.resources.settings import NO_SETTINGS, MeshSettings
 from kvstore.extensions.mesh.resources.traffic import ClientTls, ClientTlsMode
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 _MUTUAL: Final = "mutual TLS"
 

@@ -66,8 +66,9 @@ from kvstore.extensions.mesh.resources.gateway import Gateway, Server
 from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource
 from kvstore.extensions.mesh.resources.routing import Destination, VirtualService
 from kvstore.extensions.mesh.resources.traffic import DestinationRule
+from kvstore.model.fields import ServiceName
 from kvstore.model.instances import ISSUERS, Instance, results_of
-from kvstore.model.interface import ServiceName, ValidationError
+from kvstore.model.names import ValidationError
 
 _PORT: Final = re.compile(r"(.+):([0-9]{1,5})")
 

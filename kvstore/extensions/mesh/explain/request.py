@@ -13,8 +13,8 @@ from urllib.parse import parse_qs
 from kvstore.extensions.mesh.explain.rules import claim_values
 from kvstore.extensions.mesh.policy.path_normalization import PathNormalization
 from kvstore.extensions.mesh.resources.access import JwtRule, TokenHeader
-from kvstore.model.checks.interface import is_ip
-from kvstore.model.interface import ValidationError
+from kvstore.model.checks.addresses import is_ip
+from kvstore.model.names import ValidationError
 
 _CHARS_MAX: Final = 64 * 1024
 """Maximum combined size of a request's path, headers and claims."""

@@ -27,8 +27,9 @@ from kvstore.extensions.mesh.resources.routing import (
     Target,
     weighted_targets,
 )
-from kvstore.model.instances import Instance, Status
-from kvstore.model.interface import routable
+from kvstore.model.fields import Status
+from kvstore.model.instances import Instance
+from kvstore.model.routability import routable
 
 _NOT_HTTP: Final = "not HTTP"
 """The condition of the TCP fallback on a port with protocol detection."""

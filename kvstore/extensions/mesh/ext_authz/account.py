@@ -21,7 +21,7 @@ from kvstore.extensions.mesh.ext_authz.response import (
 from kvstore.extensions.mesh.quotas.ledger import Grant
 from kvstore.extensions.mesh.quotas.local_allowance import LocalAllowance
 from kvstore.extensions.mesh.quotas.records import Plan
-from kvstore.frontends.grpc.interface import Call
+from kvstore.frontends.grpc.call import Call
 
 AHEAD_SHARE: Final = 8
 """A gateway thread may admit only one in this many of the local allowance, because other threads do

@@ -21,9 +21,9 @@ from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.ledger import Grant
 from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, PLANS_PREFIX
 from kvstore.extensions.mesh.quotas.records import Plan
-from kvstore.frontends.grpc.interface import Call, UnaryResult
+from kvstore.frontends.grpc.call import Call, UnaryResult
 from kvstore.pb.authorization_pb2 import CheckRequest
-from kvstore.store.member.interface import Member
+from kvstore.store.member.member import Member
 
 FAIL_FAST_S: Final = 0.2
 """After the leader could not be reached, requests that need a grant fail immediately for this

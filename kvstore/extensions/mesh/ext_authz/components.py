@@ -9,8 +9,8 @@ from kvstore.extensions.mesh.ext_authz.plan_sync import PlanIndexSync
 from kvstore.extensions.mesh.ext_authz.usage_recorder import UsageRecorder
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX
-from kvstore.registry.interface import Catalog
-from kvstore.store.member.interface import Member
+from kvstore.registry.catalog import Catalog
+from kvstore.store.member.member import Member
 
 
 class QuotaComponents:

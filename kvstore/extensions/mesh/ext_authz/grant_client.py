@@ -13,12 +13,12 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
-from kvstore.base.async_interface import TaskSet, cancel_and_wait
+from kvstore.base.tasks import TaskSet, cancel_and_wait
 from kvstore.errors import NO_LEADER, NOT_PRIMARY_LESSOR, TIMEOUT, Code, EtcdError, detach
 from kvstore.extensions.mesh.ext_authz.account import Account
 from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
 from kvstore.extensions.mesh.quotas.ledger import Grant
-from kvstore.store.member.interface import Member
+from kvstore.store.member.member import Member
 
 GRANT_WAIT_S: Final = 0.4
 """Maximum time that a request waits for a grant."""

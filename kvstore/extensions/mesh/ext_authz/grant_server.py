@@ -12,15 +12,16 @@ import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
-from kvstore.base.async_interface import cancel_and_wait, shielded
+from kvstore.base.tasks import cancel_and_wait, shielded
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, NOT_PRIMARY_LESSOR, EtcdError, detach
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.ledger import Ledger, Starts
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, client_key, quota_key
 from kvstore.extensions.mesh.quotas.records import Limit
-from kvstore.registry.interface import Catalog
-from kvstore.store.member.interface import MALFORMED_REQUEST, Member
-from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchFailure, BatchItem
+from kvstore.registry.catalog import Catalog
+from kvstore.store.member.member import Member
+from kvstore.store.member.peer_rpc import MALFORMED_REQUEST
+from kvstore.store.statemachine.command import ANY_REVISION, BatchAction, BatchFailure, BatchItem
 
 WRITE_BATCH_SIZE: Final = 1_000
 """Maximum client quotas per log entry."""

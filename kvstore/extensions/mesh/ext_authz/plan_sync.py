@@ -7,8 +7,8 @@ from typing import Final
 
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, GATEWAY_PREFIX, PLANS_PREFIX
-from kvstore.registry.interface import Catalog
-from kvstore.store.member.interface import KeyChange
+from kvstore.registry.catalog import Catalog
+from kvstore.store.member.indexes.key_change import KeyChange
 
 _PREFIXES: Final = (CLIENTS_PREFIX, PLANS_PREFIX)
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from kvstore.base.protobuf_wire import varint
 from kvstore.extensions.mesh.quotas.records import UNIT_NAMES, Plan
-from kvstore.frontends.grpc.interface import serialize
+from kvstore.frontends.grpc.encoding import serialize
 from kvstore.pb import authorization_pb2 as pb
 
 AHEAD_MAX: Final = 100

@@ -15,11 +15,13 @@ from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
-from kvstore.base.async_interface import load
+from kvstore.base.async_import import load
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX
 from kvstore.extensions.mesh.services.gateway import GatewayService
-from kvstore.frontends.grpc.interface import Call, GrpcApi, UnaryResult, await_handler
-from kvstore.registry.interface import RegistryService
+from kvstore.frontends.grpc.call import Call, UnaryResult
+from kvstore.frontends.grpc.delayed_calls import await_handler
+from kvstore.frontends.grpc.services.method_table import GrpcApi
+from kvstore.registry.service import RegistryService
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.ext_authz.components import QuotaComponents

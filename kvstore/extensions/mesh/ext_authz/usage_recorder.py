@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from kvstore.base.async_interface import cancel_and_wait, shielded
+from kvstore.base.tasks import cancel_and_wait, shielded
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.ext_authz.account import Account
 from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
@@ -17,15 +17,10 @@ from kvstore.extensions.mesh.quotas.records import DAY_MS, HOUR_MS
 from kvstore.extensions.mesh.quotas.usage import add, day_of
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
-from kvstore.store.member.interface import Member
-from kvstore.store.statemachine import (
-    ABSENT,
-    BatchAction,
-    BatchFailure,
-    BatchItem,
-    Job,
-    StateView,
-)
+from kvstore.store.member.member import Member
+from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchFailure, BatchItem
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.reads.view import StateView
 
 USAGE_S: Final = 60.0
 """Interval for persisting usage counters. A member that is killed loses at most this much usage

@@ -25,7 +25,7 @@ from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.precedence import workload_entries_of
 from kvstore.extensions.mesh.resources.common_types import is_visible
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 
 def backend_exists(

@@ -18,7 +18,8 @@ from kvstore.extensions.mesh.schema.fields import (
     Scalar,
 )
 from kvstore.extensions.mesh.schema.scalars import NAMESPACE, PORT, TEXT, number
-from kvstore.model.interface import ServiceName, ValidationError, check_label
+from kvstore.model.fields import ServiceName
+from kvstore.model.names import ValidationError, check_label
 
 _WEIGHT_MAX: Final = 1_000_000
 _ISTIO: Final = "networking.istio.io"

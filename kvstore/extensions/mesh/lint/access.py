@@ -29,7 +29,7 @@ from kvstore.extensions.mesh.resources.common_types import (
 )
 from kvstore.extensions.mesh.resources.egress_policy import EgressPolicy
 from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 type _SecurityPolicy = (
     PeerAuthentication | AuthorizationPolicy | RequestAuthentication | EgressPolicy

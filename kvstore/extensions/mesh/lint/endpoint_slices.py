@@ -17,7 +17,7 @@ from kvstore.extensions.mesh.resources.endpoint_slices import (
 )
 from kvstore.extensions.mesh.resources.model import MeshResource, of_kind
 from kvstore.extensions.mesh.resources.registry_entries import KubernetesService
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 _LABELS = "metadata.labels"
 

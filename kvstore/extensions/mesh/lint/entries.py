@@ -11,7 +11,7 @@ from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.resources.common_types import ServicePort, matches_labels
 from kvstore.extensions.mesh.resources.model import MeshResource
 from kvstore.extensions.mesh.resources.registry_entries import Endpoint, ServiceEntry
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 _UNIX_PREFIX = "unix:"
 

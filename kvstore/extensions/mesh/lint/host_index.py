@@ -24,7 +24,7 @@ from kvstore.extensions.mesh.resources.registry_entries import (
     KubernetesService,
     ServiceEntry,
 )
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 
 class KnownHost(NamedTuple):

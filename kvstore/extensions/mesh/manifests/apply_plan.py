@@ -18,7 +18,7 @@ from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.workloads import ServiceView
 from kvstore.extensions.mesh.resources.model import LATER_KINDS, AnyResource
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 
 
 class Manifest(NamedTuple):

@@ -6,7 +6,7 @@ import difflib
 from typing import Final
 
 from kvstore.extensions.mesh.resources.model import Kind
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 
 SHORT_NAMES: Final = {
     "vs": Kind.VIRTUAL_SERVICE,

@@ -76,7 +76,8 @@ from kvstore.extensions.mesh.schema.fields import (
 )
 from kvstore.extensions.mesh.schema.targets import with_selector
 from kvstore.extensions.mesh.schema.unsupported import KINDS, KUBERNETES_GROUPS
-from kvstore.model.interface import ServiceName, ValidationError, check_label
+from kvstore.model.fields import ServiceName
+from kvstore.model.names import ValidationError, check_label
 
 FILE_BYTES_MAX: Final = 4 * 1024**2
 """Maximum size of a manifest."""

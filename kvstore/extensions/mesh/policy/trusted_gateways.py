@@ -15,7 +15,7 @@ from kvstore.extensions.mesh.names import ROOT_NAMESPACE
 from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy
 from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE, Match
 from kvstore.extensions.mesh.resources.model import MeshResource
-from kvstore.model.interface import DEFAULT_NAMESPACE
+from kvstore.model.fields import DEFAULT_NAMESPACE
 
 _PRINCIPAL: Final = re.compile(rf"[^/]*/ns/([^/]+)/sa/{GATEWAY_SERVICE}")
 

@@ -16,8 +16,8 @@ from kvstore.extensions.mesh.resources.common_types import (
     protocol_of,
 )
 from kvstore.extensions.mesh.resources.registry_entries import NO_LOCALITY, Locality
+from kvstore.model.fields import ServiceName
 from kvstore.model.instances import Instance
-from kvstore.model.interface import ServiceName
 
 _TRUE: Final = "true"
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.records import KEYS_MAX, ApiKey, Client, Plan
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 
 
 class DesiredClient(NamedTuple):

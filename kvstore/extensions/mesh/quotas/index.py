@@ -11,7 +11,7 @@ from kvstore.extensions.mesh.quotas.names import (
     read_plan_name,
 )
 from kvstore.extensions.mesh.quotas.records import ApiKey, Client, Plan, decode_client, decode_plan
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 
 
 class Holder(NamedTuple):

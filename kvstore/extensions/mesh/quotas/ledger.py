@@ -20,8 +20,9 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from kvstore.base.parsing.go_values import json_object
+from kvstore.base.timestamps import rfc3339
 from kvstore.extensions.mesh.quotas.records import DAY_MS, MONTH_MS, UNIT_NAMES, UNITS, Limit
-from kvstore.model.interface import milliseconds, rfc3339
+from kvstore.model.times import milliseconds
 
 STEPS: Final = 100
 """Number of increments in which a quota is persisted. Other members may hold one increment

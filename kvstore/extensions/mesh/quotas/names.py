@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from kvstore.model.interface import ValidationError, check_label
+from kvstore.model.names import ValidationError, check_label
 
 CLIENT_CHARS_MAX: Final = 64
 KEY_CHARS_MIN: Final = 16

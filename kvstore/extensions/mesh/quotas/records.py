@@ -14,13 +14,9 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvstore.model.interface import (
-    DEFAULT_NAMESPACE,
-    ValidationError,
-    check_label,
-    format_time,
-    rfc3339,
-)
+from kvstore.base.timestamps import format_time, rfc3339
+from kvstore.model.fields import DEFAULT_NAMESPACE
+from kvstore.model.names import ValidationError, check_label
 
 KEYS_MAX: Final = 8
 """Maximum number of valid keys per client."""

@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from kvstore.base.parsing.go_values import json_object
+from kvstore.base.timestamps import rfc3339
 from kvstore.extensions.mesh.quotas.names import USAGE_PREFIX
 from kvstore.extensions.mesh.quotas.records import DAY_MS, HOUR_MS
-from kvstore.model.interface import milliseconds, rfc3339
+from kvstore.model.times import milliseconds
 
 _COUNT_MAX: Final = 10**15
 """Hourly counts above this are treated as corrupt."""

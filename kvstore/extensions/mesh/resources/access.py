@@ -38,7 +38,8 @@ from kvstore.extensions.mesh.schema.scalars import (
 )
 from kvstore.extensions.mesh.schema.targets import EXCLUSIVE, TARGETS
 from kvstore.extensions.mesh.schema.unsupported import FIELDS
-from kvstore.model.interface import ServiceName, check_label
+from kvstore.model.fields import ServiceName
+from kvstore.model.names import check_label
 
 RULES_MAX: Final = 512
 """Maximum number of rules in an AuthorizationPolicy."""

@@ -8,7 +8,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from kvstore.model.interface import SERVICE_NAME_CACHE_SIZE
+from kvstore.model.limits import SERVICE_NAME_CACHE_SIZE
 
 type Labels = Mapping[str, str]
 """The labels of an instance or proxy, or a label selector."""

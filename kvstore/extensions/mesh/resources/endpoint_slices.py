@@ -27,7 +27,7 @@ from kvstore.extensions.mesh.schema.fields import (
     fields_of,
 )
 from kvstore.extensions.mesh.schema.scalars import FLAG, LABELS, PORT, TEXT, choice
-from kvstore.model.interface import check_label
+from kvstore.model.names import check_label
 
 SERVICE_NAME_LABEL: Final = "kubernetes.io/service-name"
 DISCOVERY: Final = "discovery.k8s.io"

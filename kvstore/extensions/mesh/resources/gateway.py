@@ -28,7 +28,7 @@ from kvstore.extensions.mesh.schema.fields import (
 )
 from kvstore.extensions.mesh.schema.scalars import FLAG, LABELS, PORT, TEXT, choice, one_line
 from kvstore.extensions.mesh.schema.unsupported import FIELDS
-from kvstore.model.interface import check_label
+from kvstore.model.names import check_label
 
 _VERSIONS: Final = {
     "TLS_AUTO": "",

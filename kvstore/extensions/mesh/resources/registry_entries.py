@@ -43,7 +43,7 @@ from kvstore.extensions.mesh.schema.scalars import (
     selector_type,
 )
 from kvstore.extensions.mesh.schema.unsupported import FIELDS, IGNORED
-from kvstore.model.interface import check_label
+from kvstore.model.names import check_label
 
 ENTRY_HOSTS_MAX: Final = 256
 ENDPOINTS_MAX: Final = 4_096

@@ -42,7 +42,7 @@ from kvstore.extensions.mesh.schema.scalars import (
     number,
     one_line,
 )
-from kvstore.model.interface import check_label
+from kvstore.model.names import check_label
 
 INSTALLATION: Final = "install.istio.io"
 """The API group of IstioOperator."""

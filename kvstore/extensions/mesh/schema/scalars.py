@@ -28,7 +28,7 @@ from kvstore.extensions.mesh.schema.fields import (
     Scalar,
 )
 from kvstore.extensions.mesh.schema.formats import check_regex
-from kvstore.model.interface import check_label
+from kvstore.model.names import check_label
 
 _TOKEN: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]+")
 """An HTTP token: a header name or a method."""

@@ -26,19 +26,18 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from kvstore.model.interface import ValidationError
-from kvstore.security.pki_interface import (
+from kvstore.model.names import ValidationError
+from kvstore.security.certificates import (
     MESH,
-    BadFileError,
     KeyPair,
     PrivateKey,
     extension,
     make_authority,
     pem,
     private_pem,
-    read_authorities,
-    signed_by,
 )
+from kvstore.security.pem_files import BadFileError, read_authorities
+from kvstore.security.pki_directory import signed_by
 
 _ID_CHARS: Final = 32
 

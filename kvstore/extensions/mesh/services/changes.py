@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from kvstore.base.async_interface import FairExecutor
+from kvstore.base.fair_threads import FairExecutor
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.lint.warning import format_list
 from kvstore.extensions.mesh.manifests.apply_plan import (
@@ -41,13 +41,16 @@ from kvstore.extensions.mesh.services.permissions import (
     resource_not_found,
     title_of,
 )
-from kvstore.frontends.grpc.interface import AsyncKV, Call, delete_op, put_op, serialize, unchanged
-from kvstore.model.interface import MESH_PREFIX
+from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.encoding import serialize
+from kvstore.frontends.grpc.keys import AsyncKV, delete_op, put_op, unchanged
+from kvstore.model.names import MESH_PREFIX
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.pb import rpc_pb2
-from kvstore.registry.interface import Catalog, StoredKey
-from kvstore.store.member.interface import Member
-from kvstore.store.statemachine import UserPermissions
+from kvstore.registry.catalog import Catalog
+from kvstore.store.member.indexes.key_change import StoredKey
+from kvstore.store.member.member import Member
+from kvstore.store.statemachine.auth.permissions import UserPermissions
 
 _ROUTE_KINDS: Final = ("VirtualService", "Route", "Gateway")
 """The endings of the kinds that give a gateway routes."""

@@ -10,12 +10,15 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.async_interface import load, shielded
+from kvstore.base.async_import import load
+from kvstore.base.tasks import shielded
 from kvstore.extensions.mesh.names import DOMAIN, Scope
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, USAGE_PREFIX
-from kvstore.model.interface import ADDRESSES_PREFIX, MESH_PREFIX, service_of_key
-from kvstore.registry.interface import Catalog, TableSpec
-from kvstore.store.member.interface import Indexer, KeyChange
+from kvstore.model.names import ADDRESSES_PREFIX, MESH_PREFIX, service_of_key
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_tables import TableSpec
+from kvstore.store.member.indexes.indexer import Indexer
+from kvstore.store.member.indexes.key_change import KeyChange
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.config_cache import ConfigCache, ConfigSnapshot

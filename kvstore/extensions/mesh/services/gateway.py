@@ -49,25 +49,16 @@ from kvstore.extensions.mesh.quotas.records import (
     make_plan,
 )
 from kvstore.extensions.mesh.quotas.usage import counted, day_of
-from kvstore.frontends.grpc.interface import (
-    RESPONSE_TIMEOUT_S,
-    AsyncKV,
-    Call,
-    GrpcService,
-    Interceptors,
-    MemberBarrier,
-    delete_op,
-    exists,
-    prefix_end,
-    put_op,
-    rpc,
-    unchanged,
-)
-from kvstore.model.interface import ValidationError
+from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.interceptors import Interceptors
+from kvstore.frontends.grpc.keys import AsyncKV, delete_op, exists, prefix_end, put_op, unchanged
+from kvstore.frontends.grpc.member_barrier import RESPONSE_TIMEOUT_S, MemberBarrier
+from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.model.names import ValidationError
 from kvstore.pb import gateway_pb2 as pb
 from kvstore.pb import kv_pb2, rpc_pb2
-from kvstore.security.interface import digest_of, new_secret
-from kvstore.store.member.interface import Member
+from kvstore.security.tokens import digest_of, new_secret
+from kvstore.store.member.member import Member
 
 OVERLAP_MAX_MS: Final = 365 * 86_400_000
 """Maximum time that an old key stays valid after rotation."""

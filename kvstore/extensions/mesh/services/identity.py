@@ -15,29 +15,24 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.async_interface import FairExecutor
+from kvstore.base.fair_threads import FairExecutor
+from kvstore.base.timestamps import rfc3339
 from kvstore.errors import NO_SPACE, Code, EtcdError, detach
 from kvstore.extensions.mesh.names import identity_of
 from kvstore.extensions.mesh.services.identity_store import AuthorityStore
-from kvstore.frontends.grpc.interface import (
-    Call,
-    GrpcService,
-    Interceptors,
-    identity_range,
-    rpc,
-    serialize,
-)
-from kvstore.model.interface import (
-    DEFAULT_NAMESPACE,
-    ServiceName,
-    ValidationError,
-    check_label,
-    rfc3339,
-)
+from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.encoding import serialize
+from kvstore.frontends.grpc.interceptors import Interceptors
+from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.frontends.grpc.services.registry_permissions import identity_range
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.names import ValidationError, check_label
 from kvstore.pb import identity_pb2 as pb
 from kvstore.pb import rpc_pb2
-from kvstore.store.member.interface import Member, median_clock_ms
-from kvstore.store.statemachine import MEMBER, CommandKind
+from kvstore.store.member.maintenance.cleanup import median_clock_ms
+from kvstore.store.member.member import Member
+from kvstore.store.statemachine.auth.principal import MEMBER
+from kvstore.store.statemachine.command import CommandKind
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.services.authorities import Authorities
@@ -217,7 +212,7 @@ def _check_local(call: Call) -> None:
 
 
 def _authorities_response(authorities: Authorities, now_s: float) -> pb.AuthoritiesResponse:
-    from kvstore.security.pki_interface import pem
+    from kvstore.security.certificates import pem
 
     response = pb.AuthoritiesResponse(
         certificates=authorities.anchors(now_s),

@@ -10,16 +10,17 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.async_interface import load
+from kvstore.base.async_import import load
 from kvstore.errors import Code, EtcdError
-from kvstore.frontends.grpc.interface import AsyncKV, decrypt_value, key_id, put_op, unchanged
+from kvstore.frontends.grpc.keys import AsyncKV, put_op, unchanged
+from kvstore.frontends.grpc.services.secrets import decrypt_value, key_id
 from kvstore.pb import rpc_pb2
-from kvstore.store.member.interface import Member
-from kvstore.store.statemachine import MEMBER
+from kvstore.store.member.member import Member
+from kvstore.store.statemachine.auth.principal import MEMBER
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.services.authorities import Authorities
-    from kvstore.security.pki_interface import SecretCipher
+    from kvstore.security.secret_encryption import SecretCipher
 
 
 RECORD: Final = b"/kvstore/identity/authorities"

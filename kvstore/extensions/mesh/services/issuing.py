@@ -13,8 +13,9 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from kvstore.extensions.mesh.services.authorities import Authorities, Authority, BadAuthorityError
-from kvstore.model.interface import ValidationError
-from kvstore.security.pki_interface import PublicKey, extension, key_type, make_identity, pem
+from kvstore.model.names import ValidationError
+from kvstore.security.certificate_info import key_type
+from kvstore.security.certificates import PublicKey, extension, make_identity, pem
 
 REQUEST_BYTES_MAX: Final = 16 * 1024
 """The maximum size of a certificate signing request. Typical ones are under 3 KiB."""

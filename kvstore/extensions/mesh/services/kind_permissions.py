@@ -16,9 +16,10 @@ from kvstore.extensions.mesh.names import resource_of_key
 from kvstore.extensions.mesh.resources.endpoint_slices import EndpointSlice
 from kvstore.extensions.mesh.resources.model import LATER_KINDS, Kind
 from kvstore.extensions.mesh.services.permissions import keys_of_service
-from kvstore.model.interface import ServiceName, ValidationError
-from kvstore.registry.interface import StoredKey
-from kvstore.store.statemachine import UserPermissions
+from kvstore.model.fields import ServiceName
+from kvstore.model.names import ValidationError
+from kvstore.store.member.indexes.key_change import StoredKey
+from kvstore.store.statemachine.auth.permissions import UserPermissions
 
 
 def has_later_kinds(loaded: LoadResult) -> bool:

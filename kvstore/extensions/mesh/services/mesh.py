@@ -6,21 +6,17 @@ from collections.abc import AsyncIterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvstore.base.async_interface import FairExecutor, load
+from kvstore.base.async_import import load
+from kvstore.base.fair_threads import FairExecutor
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
-from kvstore.frontends.grpc.interface import (
-    Call,
-    GrpcService,
-    Interceptors,
-    MethodTable,
-    RpcHandler,
-    rpc,
-)
-from kvstore.model.interface import ValidationError
+from kvstore.frontends.grpc.call import Call, MethodTable
+from kvstore.frontends.grpc.interceptors import Interceptors
+from kvstore.frontends.grpc.service import GrpcService, RpcHandler, rpc
+from kvstore.model.names import ValidationError
 from kvstore.pb import mesh_pb2 as pb
-from kvstore.registry.interface import RegistryService
+from kvstore.registry.service import RegistryService
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.services.policy_watch import MeshPolicyWatch

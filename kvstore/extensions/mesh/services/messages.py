@@ -16,7 +16,8 @@ from kvstore.extensions.mesh.manifests.parser import Problem
 from kvstore.extensions.mesh.names import ResourceName, check_resource_name, resource_of_key
 from kvstore.extensions.mesh.proxies import Proxy
 from kvstore.extensions.mesh.resources.model import AnyResource, Kind
-from kvstore.model.interface import DEFAULT_NAMESPACE, check_label
+from kvstore.model.fields import DEFAULT_NAMESPACE
+from kvstore.model.names import check_label
 from kvstore.pb import mesh_pb2 as pb
 
 _OUTCOMES: Final = {

@@ -26,11 +26,13 @@ from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.workloads import ServiceView, service_view
 from kvstore.extensions.mesh.resources.model import LATER_KINDS, AnyResource, Kind
 from kvstore.extensions.mesh.services.config import MeshConfigSource
+from kvstore.model.fields import ServiceName
 from kvstore.model.instances import Instance
-from kvstore.model.interface import MESH_PREFIX, ServiceName, ValidationError, service_prefix
-from kvstore.registry.interface import Catalog, may_read
-from kvstore.store.member.interface import Users
-from kvstore.store.statemachine import Principal
+from kvstore.model.names import MESH_PREFIX, ValidationError, service_prefix
+from kvstore.registry.authorization import may_read
+from kvstore.registry.catalog import Catalog
+from kvstore.store.member.users import Users
+from kvstore.store.statemachine.auth.principal import Principal
 
 _READ_BATCH_SIZE: Final = 200
 """Instances decoded per event loop iteration. This takes 5 ms if none is cached."""

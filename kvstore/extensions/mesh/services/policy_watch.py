@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
-from kvstore.base.async_interface import wait_event
+from kvstore.base.tasks import wait_event
 from kvstore.extensions.mesh.envoy.backends import backend_of
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.envoy.push_context import PushContext, TranslationContext
@@ -20,11 +20,12 @@ from kvstore.extensions.mesh.resources.traffic import Balance, OutlierDetection
 from kvstore.extensions.mesh.services import messages
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.services.permissions import keys_of_service, permit_reading
-from kvstore.frontends.grpc.interface import Call, serialize
-from kvstore.model.interface import ValidationError, check_label
+from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.encoding import serialize
+from kvstore.model.names import ValidationError, check_label
 from kvstore.pb import mesh_pb2 as pb
-from kvstore.registry.interface import Catalog
-from kvstore.store.member.interface import Users
+from kvstore.registry.catalog import Catalog
+from kvstore.store.member.users import Users
 
 _RECHECK_INTERVAL_S: Final = 10.0
 """Interval for re-evaluating a policy without a configuration change, because instance ports or the

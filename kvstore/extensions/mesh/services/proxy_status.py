@@ -8,8 +8,8 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.mesh.proxies import GatewayAck, GatewayAcks, Proxy
-from kvstore.model.interface import ServiceName
-from kvstore.store.member.interface import Member
+from kvstore.model.fields import ServiceName
+from kvstore.store.member.member import Member
 
 _METHOD: Final = "mesh_proxies"
 _ACKS_METHOD: Final = "mesh_gateway_acks"

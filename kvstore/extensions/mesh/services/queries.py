@@ -9,7 +9,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from kvstore.base.async_interface import FairExecutor
+from kvstore.base.fair_threads import FairExecutor
+from kvstore.base.timestamps import format_second
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.config_cache import ConfigSnapshot
 from kvstore.extensions.mesh.envoy.names import INBOUND
@@ -42,20 +43,16 @@ from kvstore.extensions.mesh.services.permissions import (
 from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
 from kvstore.extensions.mesh.status.context import StatusContext
 from kvstore.extensions.mesh.status.reporter import StatusReporter
-from kvstore.frontends.grpc.interface import Call
+from kvstore.frontends.grpc.call import Call
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.instances import is_routable
-from kvstore.model.interface import (
-    DEFAULT_NAMESPACE,
-    MESH_PREFIX,
-    ServiceName,
-    ValidationError,
-    check_label,
-    format_second,
-)
+from kvstore.model.names import MESH_PREFIX, ValidationError, check_label
 from kvstore.pb import mesh_pb2 as pb
-from kvstore.registry.interface import Catalog, StoredKey, may_read
-from kvstore.store.member.interface import Users
-from kvstore.store.statemachine import Principal
+from kvstore.registry.authorization import may_read
+from kvstore.registry.catalog import Catalog
+from kvstore.store.member.indexes.key_change import StoredKey
+from kvstore.store.member.users import Users
+from kvstore.store.statemachine.auth.principal import Principal
 
 
 class MeshQueries:

@@ -13,14 +13,13 @@ from kvstore.extensions.mesh.quotas.records import DAY_MS, USAGE_DAYS
 from kvstore.extensions.mesh.quotas.usage import day_of
 from kvstore.extensions.mesh.services.identity import ISSUED_PREFIX
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse
-from kvstore.store.member.interface import Member, earliest_clock_ms
-from kvstore.store.statemachine import (
+from kvstore.store.member.maintenance.cleanup import earliest_clock_ms
+from kvstore.store.member.member import Member
+from kvstore.store.statemachine.auth.principal import MEMBER
+from kvstore.store.statemachine.command import BatchAction, BatchItem, CommandKind
+from kvstore.store.statemachine.quota import (
     DEFAULT_QUOTA_BYTES,
-    MEMBER,
     VERSION_OVERHEAD_BYTES,
-    BatchAction,
-    BatchItem,
-    CommandKind,
     records_limit_bytes,
 )
 

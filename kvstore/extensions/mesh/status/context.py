@@ -23,7 +23,7 @@ from kvstore.extensions.mesh.resources.model import (
     group_by_key,
     of_kind,
 )
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 CONTROLLER_NAME: Final = "kvstore.local/gateway-controller"
 """The `controllerName` for parents without a stored GatewayClass."""

@@ -43,7 +43,7 @@ from kvstore.extensions.mesh.status.context import (
     pending,
     worst,
 )
-from kvstore.model.checks.interface import is_ip
+from kvstore.model.checks.addresses import is_ip
 
 UNVERIFIED: Final = pending(RESOLVED, "no gateway is running that could load the certificates")
 _ADDRESSES_MAX: Final = 16

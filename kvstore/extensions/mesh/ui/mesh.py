@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
+from kvstore.base.timestamps import format_time
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.proxies import Proxy
 from kvstore.extensions.mesh.quotas.names import CLIENT_CHARS_MAX
@@ -30,17 +31,19 @@ from kvstore.extensions.ui.schemas import (
     string_up_to,
     with_fields,
 )
-from kvstore.frontends.http.interface import (
-    Response,
-    ServerContext,
-)
-from kvstore.model.interface import ServiceName, format_time
+from kvstore.frontends.http.context import ServerContext
+from kvstore.frontends.http.response import Response
+from kvstore.model.fields import ServiceName
 from kvstore.pb import gateway_pb2
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse
-from kvstore.registry.interface import PRINCIPAL, may_read
-from kvstore.store.member.interface import Member, ReadResult, awaited
-from kvstore.store.statemachine import MEMBER, CommandKind, UserPermissions
+from kvstore.registry.authorization import PRINCIPAL, may_read
+from kvstore.store.member.callbacks import awaited
+from kvstore.store.member.member import Member
+from kvstore.store.member.results import ReadResult
+from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.auth.principal import MEMBER
+from kvstore.store.statemachine.command import CommandKind
 
 _GET: Final = "/kvstore.mesh.v1.Mesh/Get"
 _STATS_END: Final = REPORTS_PREFIX[:-1] + b"0"

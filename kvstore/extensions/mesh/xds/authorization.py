@@ -14,11 +14,13 @@ from typing import Final
 from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.envoy.resources import BuildResult, ResourceType
-from kvstore.frontends.grpc.interface import StreamWriter, report_denial
-from kvstore.model.interface import SERVICES_PREFIX, ServiceName
-from kvstore.registry.interface import may_read
-from kvstore.store.member.interface import Users
-from kvstore.store.statemachine import Principal, UserPermissions
+from kvstore.frontends.grpc.call import StreamWriter, report_denial
+from kvstore.model.fields import ServiceName
+from kvstore.model.names import SERVICES_PREFIX
+from kvstore.registry.authorization import may_read
+from kvstore.store.member.users import Users
+from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.auth.principal import Principal
 
 _RESTRICTED_TYPES: Final = (ResourceType.CLUSTER, ResourceType.ENDPOINTS)
 """The types that reveal instance addresses. Routes are sent to all clients, even if they name

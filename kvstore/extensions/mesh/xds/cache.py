@@ -30,7 +30,7 @@ from kvstore.extensions.mesh.envoy.resources import (
     Workload,
 )
 from kvstore.extensions.mesh.xds.ack_state import ABSENT
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 _LOG = logging.getLogger(__name__)
 _UNBUILT: Final = BuildResult(None)

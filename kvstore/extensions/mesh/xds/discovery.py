@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from time import perf_counter
 from typing import Final
 
-from kvstore.base.async_interface import shielded
+from kvstore.base.tasks import shielded
 from kvstore.extensions.mesh.envoy.backends import Outline, outline_of
 from kvstore.extensions.mesh.envoy.gateway.unserved_listeners import unserved_listeners
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
@@ -26,11 +26,13 @@ from kvstore.extensions.mesh.xds.cache import CacheSubscriber, ResourceCache
 from kvstore.extensions.mesh.xds.invalidation import scope_of_change
 from kvstore.extensions.mesh.xds.mtls_rollout import MtlsRollout
 from kvstore.extensions.mesh.xds.stream import EndpointSubscriber, XdsStream, proxy_of
-from kvstore.frontends.grpc.interface import StreamWriter
-from kvstore.model.interface import ServiceName
-from kvstore.registry.interface import AckTracker, Catalog, CatalogEntry, Delta
-from kvstore.store.member.interface import Users
-from kvstore.store.statemachine import Principal as User
+from kvstore.frontends.grpc.call import StreamWriter
+from kvstore.model.fields import ServiceName
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_entries import CatalogEntry, Delta
+from kvstore.registry.watch.subscribers import AckTracker
+from kvstore.store.member.users import Users
+from kvstore.store.statemachine.auth.principal import Principal as User
 
 NOTIFY_BATCH_SIZE: Final = 50
 """Clients notified per event loop iteration. Each send takes 0.1 ms."""

@@ -32,7 +32,7 @@ from kvstore.extensions.mesh.resources.registry_entries import ServiceEntry
 from kvstore.extensions.mesh.resources.routing import VirtualService
 from kvstore.extensions.mesh.resources.traffic import DestinationRule
 from kvstore.extensions.mesh.xds.cache import CacheEntry, ResourceCache
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 _AUTH_POLICIES: Final = (AuthorizationPolicy, RequestAuthentication)
 

@@ -31,7 +31,7 @@ from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.xds.cache import CacheEntry
 from kvstore.extensions.mesh.xds.delta import DeltaRequest
 from kvstore.extensions.mesh.xds.sotw import SotwRequest
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 from kvstore.pb.xds_outline_pb2 import XdsRequestOutline
 
 NAMES_MAX: Final = 20_000

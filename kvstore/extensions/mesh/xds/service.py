@@ -18,12 +18,15 @@ from typing import TYPE_CHECKING, Final
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.base.async_interface import load
+from kvstore.base.async_import import load
 from kvstore.base.extras import missing_extra
 from kvstore.errors import NO_LEADER, STOPPED, Code, EtcdError
 from kvstore.extensions.mesh.services.mesh import MeshComponents
-from kvstore.frontends.grpc.interface import LEADER_CHECKS, GrpcApi, StreamWriter, carries_token
-from kvstore.registry.interface import RegistryService
+from kvstore.frontends.grpc.authentication import carries_token
+from kvstore.frontends.grpc.call import StreamWriter
+from kvstore.frontends.grpc.limits import LEADER_CHECKS
+from kvstore.frontends.grpc.services.method_table import GrpcApi
+from kvstore.registry.service import RegistryService
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.xds.discovery import XdsServer

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple, Protocol
 
-from kvstore.base.async_interface import Backoff
+from kvstore.base.backoff import Backoff
 from kvstore.base.memory import MEMORY, Reservation
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.extensions.mesh.envoy.names import EDGE, INBOUND, PROXY
@@ -35,8 +35,8 @@ from kvstore.extensions.mesh.xds.messages import (
 )
 from kvstore.extensions.mesh.xds.session import MANY_RESOURCES, Push
 from kvstore.extensions.mesh.xds.sotw import SotwSession
-from kvstore.frontends.grpc.interface import StreamWriter
-from kvstore.model.interface import ServiceName
+from kvstore.frontends.grpc.call import StreamWriter
+from kvstore.model.fields import ServiceName
 
 PORT_RETRY_MIN_S: Final = 1.0
 """Time until a gateway first tries again to open a port. It doubles with each attempt."""

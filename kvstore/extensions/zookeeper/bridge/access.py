@@ -6,9 +6,12 @@ tree have in common.
 
 from __future__ import annotations
 
-from kvstore.model.interface import InstanceName, ServiceName, instance_key, service_prefix
-from kvstore.registry.interface import may_read
-from kvstore.store.statemachine import AuthMethod, AuthState, Principal, UserPermissions
+from kvstore.model.fields import InstanceName, ServiceName
+from kvstore.model.names import instance_key, service_prefix
+from kvstore.registry.authorization import may_read
+from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
+from kvstore.store.statemachine.auth.state import AuthState
 
 
 class BridgeAccess:

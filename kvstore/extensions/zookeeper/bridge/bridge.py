@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 
-from kvstore.base.async_interface import cancel_and_wait, wait_event
+from kvstore.base.tasks import cancel_and_wait, wait_event
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.zookeeper.bridge.access import BridgeAccess
 from kvstore.extensions.zookeeper.bridge.nodes import BridgeContext
@@ -22,9 +22,11 @@ from kvstore.extensions.zookeeper.bridge.publisher import Publisher
 from kvstore.extensions.zookeeper.bridge.registrar import Registrar
 from kvstore.extensions.zookeeper.model import DUBBO_PATH
 from kvstore.extensions.zookeeper.tree import Tree
-from kvstore.registry.interface import Catalog, Delta
-from kvstore.store.member.interface import KeyChange, Member
-from kvstore.store.statemachine.znodes import Keys, parent_of
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_entries import Delta
+from kvstore.store.member.indexes.key_change import KeyChange
+from kvstore.store.member.member import Member
+from kvstore.store.statemachine.znodes.paths import Keys, parent_of
 
 _LOG = logging.getLogger(__name__)
 _FOLLOWER_DELAY_S: Final = 0.5

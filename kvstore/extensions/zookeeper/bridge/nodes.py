@@ -8,18 +8,17 @@ from typing import Final, NamedTuple
 
 from kvstore.extensions.zookeeper.bridge.access import BridgeAccess
 from kvstore.extensions.zookeeper.tree import Tree
-from kvstore.model.interface import InstanceName
+from kvstore.model.fields import InstanceName
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
-from kvstore.registry.interface import Catalog, CatalogEntry
-from kvstore.store.member.interface import Member
-from kvstore.store.statemachine import MEMBER, CommandKind, Job
-from kvstore.store.statemachine.znodes import (
-    PUBLISHED_ACL,
-    PUBLISHED_VERSION,
-    Keys,
-    TreeView,
-    Znode,
-)
+from kvstore.registry.catalog import Catalog
+from kvstore.registry.catalog_entries import CatalogEntry
+from kvstore.store.member.member import Member
+from kvstore.store.statemachine.auth.principal import MEMBER
+from kvstore.store.statemachine.command import CommandKind
+from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.znodes.paths import Keys
+from kvstore.store.statemachine.znodes.reads import TreeView
+from kvstore.store.statemachine.znodes.types import PUBLISHED_ACL, PUBLISHED_VERSION, Znode
 
 _SLICE_ITEMS: Final = 100
 """The nodes or instances that are processed without yielding to the event loop."""

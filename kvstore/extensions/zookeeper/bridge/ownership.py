@@ -15,9 +15,11 @@ from typing import Final
 
 from kvstore.extensions.zookeeper.bridge.nodes import BridgeContext, is_imported
 from kvstore.extensions.zookeeper.model import curator_names
-from kvstore.model.interface import DEFAULT_NAMESPACE, InstanceName, ServiceName, id_of, label_of
-from kvstore.registry.interface import CatalogEntry
-from kvstore.store.statemachine.znodes import (
+from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName, ServiceName
+from kvstore.model.foreign_names import id_of, label_of
+from kvstore.registry.catalog_entries import CatalogEntry
+from kvstore.store.statemachine.znodes.acls import permits
+from kvstore.store.statemachine.znodes.types import (
     Create,
     CreateMode,
     Delete,
@@ -25,7 +27,6 @@ from kvstore.store.statemachine.znodes import (
     Perm,
     SetAcl,
     SetData,
-    permits,
 )
 
 _DIRECTORY_MODES: Final = (CreateMode.PERSISTENT, CreateMode.CONTAINER)

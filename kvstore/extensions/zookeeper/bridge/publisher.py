@@ -21,16 +21,12 @@ from kvstore.extensions.zookeeper.bridge.nodes import (
 )
 from kvstore.extensions.zookeeper.bridge.ownership import Ownership
 from kvstore.extensions.zookeeper.model import curator_names, is_dubbo_application, to_curator
+from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.instances import Instance
-from kvstore.model.interface import (
-    DEFAULT_NAMESPACE,
-    Capacity,
-    InstanceName,
-    ServiceName,
-    StandbyRule,
-)
-from kvstore.registry.interface import Delta
-from kvstore.store.statemachine.znodes import (
+from kvstore.model.routability import Capacity, StandbyRule
+from kvstore.registry.catalog_entries import Delta
+from kvstore.store.statemachine.znodes.paths import parent_of
+from kvstore.store.statemachine.znodes.types import (
     CONFLICTS,
     PUBLISHED_ACL,
     Code,
@@ -40,7 +36,6 @@ from kvstore.store.statemachine.znodes import (
     Operation,
     SetData,
     Znode,
-    parent_of,
 )
 
 _LOG = logging.getLogger(__name__)

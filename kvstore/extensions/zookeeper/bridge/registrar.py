@@ -22,17 +22,15 @@ from kvstore.extensions.zookeeper.bridge.nodes import (
     take,
 )
 from kvstore.extensions.zookeeper.model import DUBBO_PATH, from_node, is_instance_path
+from kvstore.model.fields import InstanceName
 from kvstore.model.instances import Instance, encode, ports_in_order
-from kvstore.model.interface import InstanceName, ValidationError, instance_key
-from kvstore.registry.interface import (
-    WRITE_BATCH_ITEMS,
-    CatalogEntry,
-    Delta,
-    after_register,
-    deregistered,
-)
-from kvstore.store.statemachine import ABSENT, BatchAction, BatchFailure, BatchItem
-from kvstore.store.statemachine.znodes import Znode
+from kvstore.model.names import ValidationError, instance_key
+from kvstore.model.registration import after_register
+from kvstore.registry.catalog_entries import CatalogEntry, Delta
+from kvstore.registry.lifecycle import deregistered
+from kvstore.registry.limits import WRITE_BATCH_ITEMS
+from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchFailure, BatchItem
+from kvstore.store.statemachine.znodes.types import Znode
 
 _LOG = logging.getLogger(__name__)
 _FIELD: Final = "zookeeper_tree"

@@ -12,8 +12,9 @@ from contextlib import suppress
 from itertools import compress
 from typing import Any, Final, NamedTuple
 
-from kvstore.agent.importer.interface import SourceError, limits
-from kvstore.base.async_interface import resolve_async
+from kvstore.agent.importer import limits
+from kvstore.agent.importer.source import SourceError
+from kvstore.base.network.name_lookups import resolve_async
 
 _SERVER: Final = re.compile(r"(\[[0-9a-f:.]+\]|[a-z0-9_.-]+)(?::([0-9]{1,5}))?")
 _DEFAULT_PORT: Final = 2181

@@ -10,14 +10,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.base.parsing.go_values import parse_duration
-from kvstore.cli.interface import (
-    BAD_FEATURE,
-    CliError,
-    ServiceCommand,
-    Session,
-    bad_args,
-    importing_grpc,
-)
+from kvstore.cli.context import Session
+from kvstore.cli.exits import BAD_FEATURE, CliError, bad_args
+from kvstore.cli.grpc_log import importing_grpc
+from kvstore.cli.options import ServiceCommand
 from kvstore.extensions.zookeeper.importer.options import (
     credential_options,
     parse_source,
@@ -140,7 +136,7 @@ async def _run(
     accepted: tuple[str, ...],
 ) -> None:
     from kvstore.cli.service_output.import_report import ImportReporter
-    from kvstore.cli.service_output.interface import print_notes
+    from kvstore.cli.service_output.present import print_notes
     from kvstore.client import NotSupportedError
     from kvstore.extensions.zookeeper.importer.preflight import Preflight
     from kvstore.extensions.zookeeper.importer.tree import INCOMPLETE, TreeCopier

@@ -10,8 +10,9 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
-from kvstore.agent.importer.interface import SourceError, SourceSnapshot, limits
-from kvstore.base.async_interface import wait_event
+from kvstore.agent.importer import limits
+from kvstore.agent.importer.source import SourceError, SourceSnapshot
+from kvstore.base.tasks import wait_event
 from kvstore.extensions.zookeeper.importer.client import (
     AccessDeniedError,
     NodeMissingError,
@@ -20,8 +21,9 @@ from kvstore.extensions.zookeeper.importer.client import (
     child_path,
 )
 from kvstore.extensions.zookeeper.model import from_node
-from kvstore.model.instances import Instance, Status
-from kvstore.model.interface import InstanceName, ValidationError
+from kvstore.model.fields import InstanceName, Status
+from kvstore.model.instances import Instance
+from kvstore.model.names import ValidationError
 
 
 class ZooKeeperSource:

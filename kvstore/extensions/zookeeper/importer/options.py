@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from kvstore.agent.importer.interface import Source, SourceError
+from kvstore.agent.importer.source import Source, SourceError
 from kvstore.base.extras import missing_extra
 from kvstore.base.parsing.text_files import read_text
+from kvstore.cli.exits import BAD_CONNECTION, BAD_FEATURE, CliError, bad_args
 from kvstore.cli.import_sources import SourceKind
-from kvstore.cli.interface import BAD_CONNECTION, BAD_FEATURE, CliError, bad_args, with_options
+from kvstore.cli.options import with_options
 from kvstore.cli.passwords import split_user
 
 if TYPE_CHECKING:
@@ -162,7 +163,7 @@ def _read_digests(file: str) -> list[str]:
 def _check_tls(cacert: str, cert: str, key: str) -> None:
     import ssl
 
-    from kvstore.base.async_interface import new_context
+    from kvstore.base.network.tls_contexts import new_context
 
     if key and not cert:
         raise bad_args("--source-key requires --source-cert")

@@ -12,8 +12,8 @@ from contextlib import suppress
 from typing import Final
 
 from kvstore.agent.importer.destination import member_reports
-from kvstore.agent.importer.interface import SourceError
-from kvstore.cli.service_output.interface import print_notes
+from kvstore.agent.importer.source import SourceError
+from kvstore.cli.service_output.present import print_notes
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.importer.client import (

@@ -13,7 +13,8 @@ from fnmatch import fnmatchcase
 from functools import partial
 from typing import Final, NamedTuple
 
-from kvstore.agent.importer.interface import SourceError, limits
+from kvstore.agent.importer import limits
+from kvstore.agent.importer.source import SourceError
 from kvstore.client.aio import AsyncClient
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.extensions.zookeeper.importer.client import (

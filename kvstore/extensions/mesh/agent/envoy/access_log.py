@@ -11,7 +11,7 @@ import logging
 import os
 from typing import Final
 
-from kvstore.agent.interface import AgentExit, StartError
+from kvstore.agent.exits import AgentExit, StartError
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
 
 _LOG = logging.getLogger(__name__)

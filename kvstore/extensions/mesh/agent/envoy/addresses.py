@@ -16,7 +16,7 @@ from ipaddress import ip_address
 from typing import Final
 
 from kvstore.extensions.mesh.agent.envoy.port_claims import PORT_MAX, Claims
-from kvstore.model.checks.interface import is_ip
+from kvstore.model.checks.addresses import is_ip
 
 _LOCK: Final = "\0kvstore-sidecar/"
 _NOT_LOCAL: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)

@@ -7,10 +7,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from kvstore.agent.interface import (
-    AgentExit,
-    StartError,
-)
+from kvstore.agent.exits import AgentExit, StartError
 from kvstore.base.extras import missing_extra
 
 _MISSING: Final = "cannot find Envoy: " + missing_extra(

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.agent.interface import EnvoyConfig, ServiceConfig
+from kvstore.agent.config import EnvoyConfig, ServiceConfig
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.members import DISCOVERY, HTTP_OPTIONS, TYPE_PREFIX
 from kvstore.extensions.mesh.issuers import ISSUERS

@@ -7,12 +7,13 @@ import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from kvstore.base.async_interface import Backoff, wait_event
+from kvstore.base.backoff import Backoff
+from kvstore.base.tasks import wait_event
 from kvstore.client import KvError
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.admin import AdminError
 from kvstore.extensions.mesh.agent.envoy.proxied_instance import ProxiedInstance
-from kvstore.model.checks.interface import CheckStatus
+from kvstore.model.checks.thresholds import CheckStatus
 
 _LOG = logging.getLogger(__name__)
 

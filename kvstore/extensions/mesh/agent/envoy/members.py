@@ -16,7 +16,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.agent.interface import AgentExit, StartError
+from kvstore.agent.exits import AgentExit, StartError
 from kvstore.base.atomic_files import write_atomic
 from kvstore.client import KvError, operations
 from kvstore.client.aio.connection import AsyncConnection
@@ -25,7 +25,7 @@ from kvstore.client.transport.tls import Pem
 from kvstore.errors import AUTH_OLD_REVISION, INVALID_AUTH_TOKEN
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.addresses import listening_ip
-from kvstore.model.checks.interface import is_ip
+from kvstore.model.checks.addresses import is_ip
 
 _LOG = logging.getLogger(__name__)
 

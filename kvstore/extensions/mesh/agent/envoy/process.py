@@ -14,15 +14,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.agent.interface import (
-    ENVOY_THREADS,
-    RESTART_MAX_S,
-    RESTART_MIN_S,
-    STABLE_S,
-    StartError,
-)
-from kvstore.agent.runtime_interface import PERMANENT_ERRORS, ChildProcess
-from kvstore.base.async_interface import Backoff, cancel_and_wait
+from kvstore.agent.child_process import ChildProcess
+from kvstore.agent.exits import StartError
+from kvstore.agent.limits import ENVOY_THREADS, RESTART_MAX_S, RESTART_MIN_S, STABLE_S
+from kvstore.agent.registration import PERMANENT_ERRORS
+from kvstore.base.backoff import Backoff
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.extensions.mesh.agent.envoy.limits import REPEATED_S
 from kvstore.extensions.mesh.issuers import ISSUERS
 from kvstore.extensions.mesh.policy.reauthorization import OpenStream, parse_stream_report

@@ -15,8 +15,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.agent.interface import AgentExit, ServiceConfig, StartError
-from kvstore.base.async_interface import cancel_and_wait
+from kvstore.agent.config import ServiceConfig
+from kvstore.agent.exits import AgentExit, StartError
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.client import KvError
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy import limits

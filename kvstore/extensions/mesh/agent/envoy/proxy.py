@@ -17,7 +17,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.agent.interface import MeshConfig, ServiceConfig, StartError
+from kvstore.agent.config import MeshConfig, ServiceConfig
+from kvstore.agent.exits import StartError
 from kvstore.client import KvError
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of

@@ -12,8 +12,8 @@ import asyncio
 import logging
 from collections.abc import Mapping
 
-from kvstore.agent.interface import ServiceConfig
-from kvstore.base.async_interface import Backoff
+from kvstore.agent.config import ServiceConfig
+from kvstore.base.backoff import Backoff
 from kvstore.client import KvError
 from kvstore.client.aio import AsyncClient, AsyncTreeCache
 from kvstore.errors import Code

@@ -17,8 +17,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from kvstore.agent.interface import AgentExit, StartError
-from kvstore.base.async_interface import lock_file
+from kvstore.agent.exits import AgentExit, StartError
+from kvstore.base.file_locks import lock_file
 
 _LOG = logging.getLogger(__name__)
 _CLEANUP: Final = 'trap "" HUP INT QUIT TERM; read -r _; exec rm -rf -- "$FOLDER"'

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from kvstore.agent.interface import ConfigError
+from kvstore.agent.config import ConfigError
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.members import HTTP_OPTIONS, san_matcher, typed_config
-from kvstore.model.checks.interface import is_ip
+from kvstore.model.checks.addresses import is_ip
 
 _CLUSTER: Final = "tracing"
 _ZIPKIN: Final = "/api/v2/spans"

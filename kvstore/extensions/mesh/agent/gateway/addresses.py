@@ -9,9 +9,10 @@ import socket
 from collections.abc import Iterable
 from typing import Final
 
-from kvstore.agent.interface import AgentExit, ConfigError, ListenAddress, StartError, check_port
+from kvstore.agent.config import ConfigError, ListenAddress, check_port
+from kvstore.agent.exits import AgentExit, StartError
 from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses, format_address
-from kvstore.model.checks.interface import is_ip
+from kvstore.model.checks.addresses import is_ip
 
 ADDRESSES_MAX: Final = 32
 """Maximum number of listen addresses."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvstore.agent.interface import GatewayConfig, ServiceConfig
+from kvstore.agent.config import GatewayConfig, ServiceConfig
 from kvstore.extensions.mesh.agent.envoy import bootstrap as envoy
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.access_log import resolve_log_path

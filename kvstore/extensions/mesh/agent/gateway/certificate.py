@@ -12,7 +12,7 @@ import logging
 from pathlib import Path
 from typing import Final
 
-from kvstore.agent.interface import ConfigError
+from kvstore.agent.config import ConfigError
 from kvstore.base.atomic_files import write_atomic
 from kvstore.client.transport.tls import Tls
 

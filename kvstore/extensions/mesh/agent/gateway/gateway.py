@@ -20,8 +20,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.agent.interface import AgentExit, ConfigError, ServiceConfig, StartError
-from kvstore.agent.interface import limits as agent_limits
+from kvstore.agent import limits as agent_limits
+from kvstore.agent.config import ConfigError, ServiceConfig
+from kvstore.agent.exits import AgentExit, StartError
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
@@ -42,8 +43,9 @@ from kvstore.extensions.mesh.gateway_reports import (
     is_socket_error,
     port_key,
 )
-from kvstore.model.checks.interface import CheckStatus
-from kvstore.model.interface import METADATA_BYTES_MAX, ServiceName
+from kvstore.model.checks.thresholds import CheckStatus
+from kvstore.model.fields import ServiceName
+from kvstore.model.limits import METADATA_BYTES_MAX
 
 DNS_S: Final = 5.0
 """How long clients may cache a gateway's DNS record."""

@@ -15,9 +15,9 @@ import logging
 from collections.abc import Container, Iterable
 from typing import Any, Final
 
-from kvstore.agent.interface import limits
-from kvstore.agent.runtime_interface import PERMANENT_ERRORS
-from kvstore.base.async_interface import Backoff
+from kvstore.agent import limits
+from kvstore.agent.registration import PERMANENT_ERRORS
+from kvstore.base.backoff import Backoff
 from kvstore.client import KeyValue, KvError, ModRevision, Put, WatchCompacted
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.gateway_hostnames import (
@@ -29,13 +29,8 @@ from kvstore.extensions.mesh.gateway_hostnames import (
 )
 from kvstore.extensions.mesh.names import ResourceName, resource_key
 from kvstore.extensions.mesh.resources.common_types import Protocol, application_ports, protocol_of
-from kvstore.model.interface import (
-    SERVICES_PREFIX,
-    ServiceName,
-    ValidationError,
-    service_prefix,
-    split_key,
-)
+from kvstore.model.fields import ServiceName
+from kvstore.model.names import SERVICES_PREFIX, ValidationError, service_prefix, split_key
 
 SERVICES_CACHED: Final = 100_000
 """Size of the cache of services that have a dedicated port."""

@@ -17,11 +17,12 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvstore.base.async_interface import Backoff, load
+from kvstore.base.async_import import load
+from kvstore.base.backoff import Backoff
 from kvstore.extensions.mesh.agent.jwks.server import serve_keys
 from kvstore.extensions.mesh.issuers import KeyRequest, format_key_status
 from kvstore.extensions.mesh.key_sets import NO_KEYS
-from kvstore.model.checks.probe_interface import one_line
+from kvstore.model.checks.probes import one_line
 
 ISSUERS_MAX: Final = 256
 """Maximum number of issuers per Envoy."""

@@ -19,12 +19,12 @@ from typing import Any, Final
 import aiohttp
 from yarl import URL
 
-from kvstore.base.async_interface import web_context
 from kvstore.base.network.aiohttp_resolver import tcp_connector
+from kvstore.base.network.tls_contexts import web_context
 from kvstore.base.parsing.strict_yaml import parse_json
 from kvstore.extensions.mesh.issuers import configuration_url
 from kvstore.extensions.mesh.key_sets import encode_key_set, is_usable_key
-from kvstore.model.checks.probe_interface import TargetError, TargetPolicy, destinations
+from kvstore.model.checks.target_policy import TargetError, TargetPolicy, destinations
 
 RESPONSE_BYTES_MAX: Final = 256 * 1024
 """Maximum size of an issuer's metadata or key set."""

@@ -9,7 +9,8 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
 
-from kvstore.base.async_interface import BACKLOG, ConnectionListener, load
+from kvstore.base.async_import import load
+from kvstore.base.network.listeners import BACKLOG, ConnectionListener
 from kvstore.extensions.mesh.issuers import KeyRequest
 
 REQUEST_LINE_BYTES_MAX: Final = 64 * 1024

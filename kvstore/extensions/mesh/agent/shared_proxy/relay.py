@@ -22,7 +22,7 @@ from envoy.config.core.v3.base_pb2 import Node
 from envoy.service.discovery.v3.discovery_pb2 import DeltaDiscoveryRequest, DeltaDiscoveryResponse
 from google.protobuf.json_format import ParseDict
 
-from kvstore.base.async_interface import cancel_and_wait
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.client import KvError
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.platform import CLOSED_CHANNEL

@@ -13,8 +13,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from kvstore.agent.interface import MeshConfig, ServiceConfig
-from kvstore.base.async_interface import shielded
+from kvstore.agent.config import MeshConfig, ServiceConfig
+from kvstore.base.tasks import shielded
 from kvstore.client.aio import AsyncClient
 from kvstore.client.base import connection_of
 from kvstore.extensions.mesh.agent.envoy import limits

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from kvstore.agent.interface import MeshConfig, ServiceConfig
+from kvstore.agent.config import MeshConfig, ServiceConfig
 from kvstore.extensions.mesh.agent.envoy import bootstrap as envoy
 from kvstore.extensions.mesh.agent.envoy.access_log import resolve_log_path
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address

@@ -11,8 +11,8 @@ import asyncio
 import logging
 from typing import Final
 
-from kvstore.agent.interface import ServiceConfig
-from kvstore.agent.runtime_interface import RegistrationRejectedError
+from kvstore.agent.config import ServiceConfig
+from kvstore.agent.registration import RegistrationRejectedError
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.envoy.check import READY, EnvoyCheck, EnvoyState
 from kvstore.extensions.mesh.agent.envoy.port_claims import parse_claims, socket_names
@@ -20,7 +20,8 @@ from kvstore.extensions.mesh.agent.envoy.proxied_instance import ProxiedInstance
 from kvstore.extensions.mesh.agent.sidecar.environment import LOOPBACK
 from kvstore.extensions.mesh.agent.sidecar.sockets import exposed_by_application, listening_at
 from kvstore.extensions.mesh.protocols import declares_protocol
-from kvstore.model.checks.interface import CheckStatus, GrpcProbe, HttpProbe, TcpProbe
+from kvstore.model.checks.spec import GrpcProbe, HttpProbe, TcpProbe
+from kvstore.model.checks.thresholds import CheckStatus
 
 _LOG = logging.getLogger(__name__)
 _STARTING: Final = EnvoyState(CheckStatus.STARTING, "the application is not listening yet")

@@ -16,9 +16,11 @@ import logging
 from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from kvstore.agent.interface import AgentExit, ServiceConfig, StartError, limits
-from kvstore.agent.runtime_interface import PERMANENT_ERRORS
-from kvstore.base.async_interface import Backoff
+from kvstore.agent import limits
+from kvstore.agent.config import ServiceConfig
+from kvstore.agent.exits import AgentExit, StartError
+from kvstore.agent.registration import PERMANENT_ERRORS
+from kvstore.base.backoff import Backoff
 from kvstore.client import Get, KeyValue, KvError, ModRevision, Put, RangeResult
 from kvstore.client.aio import AsyncClient
 from kvstore.client.registry import Health, Instance, Selection
@@ -28,7 +30,8 @@ from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
 from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress
 from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream, parse_upstreams
 from kvstore.extensions.mesh.resources.common_types import application_ports
-from kvstore.model.interface import ADDRESSES_PREFIX, ServiceName, address_key
+from kvstore.model.fields import ServiceName
+from kvstore.model.names import ADDRESSES_PREFIX, address_key
 
 PORT_STEP: Final = 10_000
 """Offset of a sidecar's port from a port that the application may use."""

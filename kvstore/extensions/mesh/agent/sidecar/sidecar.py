@@ -16,7 +16,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.agent.interface import MeshConfig, OpenPort, ServiceConfig
+from kvstore.agent.config import MeshConfig, OpenPort, ServiceConfig
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address, listening_ip
 from kvstore.extensions.mesh.agent.envoy.binary import find_envoy
@@ -33,7 +33,7 @@ from kvstore.extensions.mesh.agent.sidecar.check import SidecarCheck
 from kvstore.extensions.mesh.agent.sidecar.environment import LOOPBACK, UpstreamAddress, variables
 from kvstore.extensions.mesh.agent.sidecar.outbound import allocate_upstreams, offset_port
 from kvstore.extensions.mesh.resources.common_types import APP_PORTS_KEY
-from kvstore.model.checks.interface import Check, TcpProbe
+from kvstore.model.checks.spec import Check, TcpProbe
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.agent.shared_proxy.shared_envoy import SharedEnvoy

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.agent.runtime_interface import descendants
+from kvstore.agent.guardian import descendants
 from kvstore.extensions.mesh.agent.envoy.addresses import parse_proc_address
 
 _TABLES: Final = ("tcp", "tcp6")

@@ -6,10 +6,11 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from kvstore.agent.interface import ConfigError, MeshConfig, check_port
+from kvstore.agent.config import ConfigError, MeshConfig, check_port
 from kvstore.extensions.mesh.agent.envoy.tracing import parse_collector
 from kvstore.extensions.mesh.names import Scope, parse_host
-from kvstore.model.interface import ServiceName, ValidationError
+from kvstore.model.fields import ServiceName
+from kvstore.model.names import ValidationError
 
 CALLS_MAX: Final = 128
 """Maximum number of upstreams with a dedicated address. This many fit in one transaction."""

@@ -13,8 +13,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.agent.interface import AgentExit, MeshConfig, ServiceConfig, StartError
-from kvstore.base.async_interface import ConnectionListener
+from kvstore.agent.config import MeshConfig, ServiceConfig
+from kvstore.agent.exits import AgentExit, StartError
+from kvstore.base.network.listeners import ConnectionListener
 from kvstore.extensions.mesh.agent.envoy.port_claims import SIDECAR_ADDRESSES
 from kvstore.extensions.mesh.agent.sidecar.sockets import listening_at
 from kvstore.extensions.mesh.agent.transparent import enter, resolver_files
@@ -22,8 +23,10 @@ from kvstore.extensions.mesh.agent.transparent.limits import NAME_SERVER
 from kvstore.extensions.mesh.agent.transparent.network_commands import failed, run_tools
 from kvstore.extensions.mesh.agent.transparent.port_firewall import PortFirewall
 from kvstore.extensions.mesh.agent.transparent.rules import NamespaceConfig, commands, rules
-from kvstore.model.checks.interface import Check, CommandProbe, GrpcProbe, ProbeResult
-from kvstore.model.checks.probe_interface import Prober, Target, address_of, is_loopback
+from kvstore.model.checks.probes import Prober, Target, address_of
+from kvstore.model.checks.spec import Check, CommandProbe, GrpcProbe
+from kvstore.model.checks.target_policy import is_loopback
+from kvstore.model.checks.thresholds import ProbeResult
 
 _ETC: Final = Path("/etc")
 

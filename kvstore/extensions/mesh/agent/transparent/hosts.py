@@ -11,8 +11,9 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Final
 
-from kvstore.agent.runtime_interface import PERMANENT_ERRORS
-from kvstore.base.async_interface import load, shielded
+from kvstore.agent.registration import PERMANENT_ERRORS
+from kvstore.base.async_import import load
+from kvstore.base.tasks import shielded
 from kvstore.client import KvError, mesh
 from kvstore.client.aio import AsyncClient
 from kvstore.client.registry import Health, Selection
@@ -38,7 +39,7 @@ from kvstore.extensions.mesh.resources.common_types import (
     protocol_of,
 )
 from kvstore.extensions.mesh.resources.registry_entries import KubernetesService, ServiceEntry
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 
 _LOG = logging.getLogger(__name__)
 

@@ -17,8 +17,9 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from kvstore.agent.interface import AgentExit, MeshConfig, OpenPort, ServiceConfig, StartError
-from kvstore.base.async_interface import exponential_s
+from kvstore.agent.config import MeshConfig, OpenPort, ServiceConfig
+from kvstore.agent.exits import AgentExit, StartError
+from kvstore.base.backoff import exponential_s
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address, listening_ip
 from kvstore.extensions.mesh.agent.envoy.admin import AdminError
@@ -37,8 +38,9 @@ from kvstore.extensions.mesh.agent.transparent.rules import (
 from kvstore.extensions.mesh.agent.transparent.shared_namespace import SharedNetwork
 from kvstore.extensions.mesh.envoy.names import CALL
 from kvstore.extensions.mesh.resources.common_types import Protocol, protocol_of
-from kvstore.model.checks.interface import Check, ProbeResult
-from kvstore.model.checks.probe_interface import Target
+from kvstore.model.checks.probes import Target
+from kvstore.model.checks.spec import Check
+from kvstore.model.checks.thresholds import ProbeResult
 
 _LOG = logging.getLogger(__name__)
 

@@ -8,8 +8,8 @@ import shutil
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.agent.interface import AgentExit, StartError
-from kvstore.model.checks.probe_interface import run_command
+from kvstore.agent.exits import AgentExit, StartError
+from kvstore.model.checks.probes import run_command
 
 SETUP_S: Final = 10.0
 """Timeout for setting up the network."""

@@ -19,8 +19,9 @@ import struct
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from typing import Final
 
-from kvstore.agent.interface import StartError
-from kvstore.base.async_interface import ConnectionListener, cancel_and_wait, wait_event
+from kvstore.agent.exits import StartError
+from kvstore.base.network.listeners import ConnectionListener
+from kvstore.base.tasks import cancel_and_wait, wait_event
 from kvstore.extensions.mesh.agent.envoy.port_claims import (
     CONFIRMED,
     firewall_socket,

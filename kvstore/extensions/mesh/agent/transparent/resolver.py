@@ -22,7 +22,8 @@ import dns.rdataclass
 import dns.rdatatype
 import dns.rrset
 
-from kvstore.base.async_interface import ConnectionListener, TaskSet, cancel_and_wait
+from kvstore.base.network.listeners import ConnectionListener
+from kvstore.base.tasks import TaskSet, cancel_and_wait
 from kvstore.extensions.mesh.agent.transparent.hosts import UnknownServiceError
 
 _LOG = logging.getLogger(__name__)

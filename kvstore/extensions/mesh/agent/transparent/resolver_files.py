@@ -7,7 +7,7 @@ from typing import Final
 
 from kvstore.extensions.mesh.agent.transparent.limits import NAME_SERVER
 from kvstore.extensions.mesh.names import DOMAIN
-from kvstore.model.checks.interface import is_ip
+from kvstore.model.checks.addresses import is_ip
 
 _LOCAL_SOURCES: Final = ("files", "myhostname")
 """NSS sources that resolve names locally."""

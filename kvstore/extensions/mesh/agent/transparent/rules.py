@@ -31,7 +31,7 @@ import ipaddress
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.agent.interface import OpenPort
+from kvstore.agent.config import OpenPort
 from kvstore.extensions.mesh.agent.envoy.port_claims import SIDECAR_ADDRESSES, HostPorts
 from kvstore.extensions.mesh.agent.transparent.limits import (
     DNS_PORT,

@@ -16,15 +16,17 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.agent.interface import AgentExit, OpenPort, StartError
+from kvstore.agent.config import OpenPort
+from kvstore.agent.exits import AgentExit, StartError
 from kvstore.extensions.mesh.agent.transparent import limits
 from kvstore.extensions.mesh.agent.transparent.network_commands import run_tools
 from kvstore.extensions.mesh.agent.transparent.rules import (
     shared_commands,
     shared_rules,
 )
-from kvstore.model.checks.interface import Check, ProbeResult
-from kvstore.model.checks.probe_interface import Prober, Target
+from kvstore.model.checks.probes import Prober, Target
+from kvstore.model.checks.spec import Check
+from kvstore.model.checks.thresholds import ProbeResult
 
 _HOST_ONLY_SYSCTL: Final = Path("/proc/sys/net/core/bpf_jit_enable")
 """This sysctl exists only in the host's initial network namespace."""

@@ -11,8 +11,10 @@ import click
 
 from kvstore import client
 from kvstore.base.parsing.text_files import read_credential
-from kvstore.cli.interface import INVALID_INPUT, CliError, ServiceCommand, Session, bad_args
-from kvstore.cli.service_output.interface import print_notes, print_result
+from kvstore.cli.context import Session
+from kvstore.cli.exits import INVALID_INPUT, CliError, bad_args
+from kvstore.cli.options import ServiceCommand
+from kvstore.cli.service_output.present import print_notes, print_result
 from kvstore.extensions.mesh.cli.arguments import files_option, read_files
 from kvstore.extensions.mesh.cli.gateway.group import (
     gateway,

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 import click
 
-from kvstore.cli.interface import ClientGroup
+from kvstore.cli.options import ClientGroup
 
 
 @click.group(

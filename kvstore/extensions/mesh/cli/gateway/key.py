@@ -11,16 +11,14 @@ import click
 
 from kvstore import client
 from kvstore.base.parsing.text_files import parse_credential, read_credential
-from kvstore.cli.interface import DURATION, ServiceGroup, Session, bad_args, read_input
+from kvstore.base.timestamps import format_time
+from kvstore.cli.context import Session, read_input
+from kvstore.cli.exits import bad_args
+from kvstore.cli.options import DURATION, ServiceGroup
 from kvstore.cli.passwords import prompt_password, wipe
-from kvstore.cli.service_output.interface import (
-    TableView,
-    age,
-    format_time,
-    now_ms,
-    print_notes,
-    print_result,
-)
+from kvstore.cli.service_output.present import now_ms, print_notes, print_result
+from kvstore.cli.service_output.times import age
+from kvstore.cli.service_output.views import TableView
 from kvstore.extensions.mesh.cli.gateway.group import (
     gateway,
     unacknowledged_warning,

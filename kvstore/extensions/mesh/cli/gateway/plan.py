@@ -9,8 +9,11 @@ from typing import Any
 import click
 
 from kvstore import client
-from kvstore.cli.interface import ServiceGroup, Session, bad_args
-from kvstore.cli.service_output.interface import TableView, print_notes, print_result
+from kvstore.cli.context import Session
+from kvstore.cli.exits import bad_args
+from kvstore.cli.options import ServiceGroup
+from kvstore.cli.service_output.present import print_notes, print_result
+from kvstore.cli.service_output.views import TableView
 from kvstore.extensions.mesh.cli.gateway.group import (
     gateway,
     unacknowledged_warning,

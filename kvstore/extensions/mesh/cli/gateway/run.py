@@ -9,9 +9,8 @@ from typing import Any
 
 import click
 
-from kvstore.agent.interface import (
+from kvstore.agent.config import (
     AgentConfig,
-    AgentExit,
     ConfigError,
     GatewayConfig,
     ServiceConfig,
@@ -23,10 +22,13 @@ from kvstore.agent.interface import (
     parse_listen,
     parse_pairs,
 )
+from kvstore.agent.exits import AgentExit
 from kvstore.base.parsing.go_values import BadValueError, parse_size
 from kvstore.cli.agent_runner import LOG_LEVEL, config_errors_as_usage, run_agent
-from kvstore.cli.interface import Session, emit, importing_grpc
-from kvstore.cli.service_output.interface import namespace_option
+from kvstore.cli.context import Session
+from kvstore.cli.grpc_log import importing_grpc
+from kvstore.cli.printers import emit
+from kvstore.cli.service_output.arguments import namespace_option
 from kvstore.extensions.mesh.agent.addon import envoy_config, envoy_options
 from kvstore.extensions.mesh.cli.gateway.group import gateway
 from kvstore.extensions.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_MAX
@@ -205,7 +207,7 @@ def run(session: Session, /, **options: Any) -> None:
     with config_errors_as_usage():
         config = _config(options, session)
     with importing_grpc():
-        from kvstore.agent.runtime_interface import Agent
+        from kvstore.agent.agent import Agent
         from kvstore.extensions.mesh.agent.envoy.access_log import STDOUT, resolve_log_path
 
     def on_ready() -> None:

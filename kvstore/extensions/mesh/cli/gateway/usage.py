@@ -7,8 +7,11 @@ from typing import Any
 import click
 
 from kvstore import client
-from kvstore.cli.interface import ServiceCommand, Session
-from kvstore.cli.service_output.interface import TableView, format_time, print_notes, print_result
+from kvstore.base.timestamps import format_time
+from kvstore.cli.context import Session
+from kvstore.cli.options import ServiceCommand
+from kvstore.cli.service_output.present import print_notes, print_result
+from kvstore.cli.service_output.views import TableView
 from kvstore.extensions.mesh.cli.gateway.group import gateway
 from kvstore.extensions.mesh.quotas.records import usage_json
 

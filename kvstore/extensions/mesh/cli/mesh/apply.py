@@ -7,10 +7,11 @@ from typing import Any
 import click
 
 from kvstore import client
-from kvstore.cli.interface import INVALID_INPUT, CliError, Session, bad_args
-from kvstore.cli.service_output.interface import (
+from kvstore.cli.context import Session
+from kvstore.cli.exits import INVALID_INPUT, CliError, bad_args
+from kvstore.cli.service_output.arguments import namespace_option
+from kvstore.cli.service_output.present import (
     call_registry,
-    namespace_option,
     print_notes,
     print_result,
     show_json,

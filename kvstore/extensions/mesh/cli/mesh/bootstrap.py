@@ -9,9 +9,12 @@ from typing import Any
 
 import click
 
-from kvstore.cli.interface import CliError, Session, bad_args, emit
-from kvstore.cli.service_output.interface import namespace_option, print_notes
+from kvstore.cli.context import Session
+from kvstore.cli.exits import CliError, bad_args
+from kvstore.cli.printers import emit
+from kvstore.cli.service_output.arguments import namespace_option
 from kvstore.cli.service_output.parse import pairs
+from kvstore.cli.service_output.present import print_notes
 from kvstore.client.registry import DEFAULT_NAMESPACE
 from kvstore.extensions.mesh.cli.mesh.group import mesh
 

@@ -8,10 +8,14 @@ from typing import Any
 import click
 
 from kvstore import client
-from kvstore.cli.interface import DURATION, CliError, ServiceGroup, Session, bad_args, emit
-from kvstore.cli.service_output.interface import TableView, print_result
+from kvstore.base.timestamps import format_minute
+from kvstore.cli.context import Session
+from kvstore.cli.exits import CliError, bad_args
+from kvstore.cli.options import DURATION, ServiceGroup
+from kvstore.cli.printers import emit
+from kvstore.cli.service_output.present import print_result
+from kvstore.cli.service_output.views import TableView
 from kvstore.extensions.mesh.cli.mesh.group import mesh
-from kvstore.model.interface import format_minute
 
 _FILE = click.Path(dir_okay=False, exists=True, path_type=Path)
 _overlap = click.option(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from kvstore.cli.interface import ClientGroup
+from kvstore.cli.options import ClientGroup
 
 
 @click.group(

@@ -9,10 +9,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvstore.agent.interface import AgentExit
+from kvstore.agent.exits import AgentExit
 from kvstore.cli.agent_runner import LOG_LEVEL, run_agent
-from kvstore.cli.interface import Session, importing_grpc
-from kvstore.cli.service_output.interface import namespace_option
+from kvstore.cli.context import Session
+from kvstore.cli.grpc_log import importing_grpc
+from kvstore.cli.service_output.arguments import namespace_option
 from kvstore.extensions.mesh.cli.mesh.group import mesh
 
 if TYPE_CHECKING:

@@ -9,13 +9,14 @@ from typing import Any, Final
 import click
 
 from kvstore import client
-from kvstore.agent.interface import combine_options
-from kvstore.cli.interface import ERROR, INVALID_INPUT, CliError, Session, bad_args, emit
-from kvstore.cli.service_output.interface import (
+from kvstore.agent.addon import combine_options
+from kvstore.cli.context import Session
+from kvstore.cli.exits import ERROR, INVALID_INPUT, CliError, bad_args
+from kvstore.cli.printers import emit
+from kvstore.cli.service_output.arguments import namespace_option, service_argument
+from kvstore.cli.service_output.present import (
     call_registry,
-    namespace_option,
     print_notes,
-    service_argument,
     show,
     show_json,
     show_lines,

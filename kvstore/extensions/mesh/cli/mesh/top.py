@@ -9,15 +9,12 @@ from collections.abc import Callable
 
 import click
 
-from kvstore.cli.interface import LiveCommand, Session, emit, is_live, text_options
-from kvstore.cli.service_output.interface import (
-    Style,
-    format_time,
-    now_ms,
-    print_notes,
-    show,
-    show_json,
-)
+from kvstore.base.timestamps import format_time
+from kvstore.cli.context import Session
+from kvstore.cli.printers import emit
+from kvstore.cli.service_output.columns import Style
+from kvstore.cli.service_output.present import now_ms, print_notes, show, show_json
+from kvstore.cli.top_common import LiveCommand, is_live, text_options
 from kvstore.extensions.mesh.cli.mesh.group import mesh
 from kvstore.extensions.mesh.cli.traffic import SortState, handle_key, render_frame, table
 from kvstore.extensions.mesh.limits import STATS_INTERVAL_S

@@ -10,15 +10,12 @@ from typing import Any, Final
 import click
 
 from kvstore import client
-from kvstore.cli.interface import DURATION, ERROR, CliError, Session, bad_args
-from kvstore.cli.service_output.interface import (
-    Cell,
-    call_registry,
-    check_format,
-    namespace_option,
-    show_json,
-    show_lines,
-)
+from kvstore.cli.context import Session
+from kvstore.cli.exits import ERROR, CliError, bad_args
+from kvstore.cli.options import DURATION
+from kvstore.cli.service_output.arguments import namespace_option
+from kvstore.cli.service_output.columns import Cell
+from kvstore.cli.service_output.present import call_registry, check_format, show_json, show_lines
 from kvstore.client.mesh import Name
 from kvstore.extensions.mesh.cli import views
 from kvstore.extensions.mesh.cli.arguments import complete_words, parse_names

@@ -26,7 +26,7 @@ from kvstore.extensions.mesh.envoy.names import ClusterName
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.resources.model import MeshResource
 from kvstore.extensions.mesh.resources.routing import Destination, VirtualService
-from kvstore.model.interface import ValidationError
+from kvstore.model.names import ValidationError
 
 _MARK: Final = "|as="
 _WITHHELD: Final = Credential(CredentialUse.CLIENT_CERTIFICATE, "")

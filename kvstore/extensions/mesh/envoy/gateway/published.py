@@ -9,7 +9,7 @@ from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer, gateway_por
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.gateway_hostnames import fixed_port_key
 from kvstore.extensions.mesh.resources.routing import Destination
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 
 def publication_filter(context: TranslationContext) -> Callable[[ServiceName], bool]:

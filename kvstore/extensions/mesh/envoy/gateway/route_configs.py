@@ -59,7 +59,7 @@ from kvstore.extensions.mesh.resources.routing import (
     DEFAULT_RETRIES,
     Retries,
 )
-from kvstore.model.interface import ServiceName
+from kvstore.model.fields import ServiceName
 
 GATEWAY_HOST_CACHE_SIZE: Final = 65_536
 """Number of serialized gateway virtual hosts to cache, at about 500 bytes each."""

@@ -14,7 +14,7 @@ from kvstore.model.names import (
     CONSUL_CATALOG_PREFIX,
     ServiceName,
 )
-from kvstore.registry.interface import RegistryService
+from kvstore.registry.service import RegistryService
 from tests.support.event_loops import on_loop
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
 from tests.unit.registry.cluster import lagging, payment

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvstore.agent.interface import ConfigError
+from kvstore.agent.config import ConfigError
 from kvstore.base.tasks import running
 from kvstore.extensions.consul.catalog.nodes import ConsulNode
 from kvstore.extensions.consul.config_files.files import Definitions, parse_definitions
