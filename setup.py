@@ -54,6 +54,7 @@ COMPILED = {
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages watch",
+    "kvstore/api": "access member registry store",
     "kvstore/extensions/consul": "agent txn",
     "kvstore/extensions/consul/catalog": "endpoints change_index health lookups nodes rows "
     "service_rows view",

@@ -1,11 +1,11 @@
-"""The interface between the core and its extensions.
+"""The declaration of an extension, and the list of those that are installed.
 
-An extension is a package in `kvstore.extensions` whose `EXTENSION` declares what it adds. The core
-reads these declarations and imports no extension by name. A declaration is cheap to import, because
-it refers to its code as "module:attribute", relative to its package, and the core imports that code
-only when it needs it. The interface is internal.
+An extension is a package in `kvstore.extensions` whose `EXTENSION` declares what every process must
+know about it, such as its flags and commands. What it does in a running member goes through
+`kvstore.api` instead. The core imports no extension by name.
 
-ARCHITECTURE.md lists what an extension may import, and what the core knows about single extensions.
+A declaration is cheap to import, because it refers to its code as "module:attribute", relative to
+its package, and that code is imported only when it is needed.
 """
 
 from __future__ import annotations
@@ -59,11 +59,9 @@ class InstanceRules(NamedTuple):
 
 
 class Extension(NamedTuple):
-    """Everything that one extension adds to the core."""
+    """What one extension declares."""
 
     package: str
-    requires: tuple[str, ...] = ()
-    """The other extensions that it may import. They start first."""
 
     flags: Mapping[str, tuple[Flag, ...]] = _NONE
     """Its flags of `kvstore serve`, by heading."""
@@ -74,9 +72,6 @@ class Extension(NamedTuple):
     """Its part of a running member: a `kvstore.server.component.Configure` function."""
     always_on: bool = False
     """Whether `component` is loaded even if none of its flags is set."""
-    background: str = ""
-    """Its work on every member, even if the component is off: a cheap-to-import
-    `kvstore.server.component.Component`."""
     rpcs: Mapping[str, Mapping[str, str]] = _NONE
     """For each gRPC service, its methods by `AccessRule`, such as {"admin": "Put Delete"}."""
     tables: str = ""
@@ -88,12 +83,6 @@ class Extension(NamedTuple):
     """The fields of `Instance.extra[name]` that change with the status, even in a full store."""
     self_preservation: bool = False
     """Whether self-preservation applies by default to the instances that have `extra[name]`."""
-    routes: str = ""
-    """Its routes on the member's own HTTP port: a `kvstore.server.http.Routes` class."""
-    api_handlers: str = ""
-    """Its part of the HTTP API that the web UI uses: handler classes that list their `routes`."""
-    dns_names: str = ""
-    """Its DNS names, even if the component is off: a `kvstore.server.dns.Names`."""
     audit_rules: str = ""
     """What to record about its RPCs and routes: a `kvstore.base.audit_events.AuditRules`."""
     secret_paths: tuple[str, ...] = ()
@@ -101,9 +90,6 @@ class Extension(NamedTuple):
 
     owned_keys: str = ""
     """Its keys, and how they are restored and mirrored: a `kvstore.model.key_copies.KeyOwner`."""
-    key_edits: str = ""
-    """Extends or rejects the web UI's change to a key, so that the extension's data stays intact:
-    an async function of a `ServerContext`, the current `KeyValue` and the `TxnRequest`."""
     prefix_flag: str = ""
     """The flag that sets the prefix of its keys outside /kvstore/. It must end in "-prefix"."""
 
@@ -115,9 +101,10 @@ class Extension(NamedTuple):
     """A source for `service import`: a `kvstore.cli.import_sources.SourceKind`."""
     backup_source: str = ""
     """Extends the `snapshot` commands: a `kvstore.cli.backup_files.BackupFile`."""
-    checks: str = ""
-    """A mapping from names to the `Check`s of the doctor extension, which it must require. One with
-    an existing name adds to that check."""
+
+    contributions: Mapping[str, str] = _NONE
+    """What it adds to other extensions, by "RECEIVER.POINT", such as "doctor.checks". Only the
+    receiver loads a contribution, so its module may import the receiver."""
 
     @property
     def name(self) -> str:
@@ -131,16 +118,28 @@ class Extension(NamedTuple):
 
 @cache
 def installed() -> tuple[Extension, ...]:
-    """Returns the extensions in startup order. The core also runs without any."""
+    """Returns the extensions in startup order. Any of their packages may be missing."""
     if find_spec(_PACKAGE) is None:
         return ()
-    names = getattr(import_module(_PACKAGE), "NAMES", ())
-    return tuple(import_module(f"{_PACKAGE}.{name}").EXTENSION for name in names)
+    packages = (f"{_PACKAGE}.{name}" for name in getattr(import_module(_PACKAGE), "NAMES", ()))
+    return tuple(import_module(each).EXTENSION for each in packages if _exists(each))
+
+
+def _exists(package: str) -> bool:
+    spec = find_spec(package)
+    # A deleted package can leave its `__pycache__` behind, which has no origin.
+    return spec is not None and spec.origin is not None
 
 
 def declared(field: str) -> list[Any]:
     """Imports and returns what the extensions refer to in one field of their declarations."""
     return [each.load(getattr(each, field)) for each in installed() if getattr(each, field)]
+
+
+def contributed(point: str) -> list[Any]:
+    """Imports and returns the extensions' contributions to a point, such as "doctor.checks"."""
+    contributors = (each for each in installed() if point in each.contributions)
+    return [each.load(each.contributions[point]) for each in contributors]
 
 
 def instance_rules(extra: Mapping[str, Any]) -> list[InstanceRules]:

@@ -10,6 +10,7 @@ from itertools import chain
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from kvstore.api.context import Component
 from kvstore.base.extension import installed
 from kvstore.base.memory import MIN_LIMIT_BYTES
 from kvstore.base.network.origins import OriginPolicy
@@ -27,7 +28,7 @@ from kvstore.model.checks.target_policy import Network, network
 from kvstore.security.passwords import PASSWORD_MAX_BYTES
 from kvstore.security.settings import LoginConfig, TlsSettings
 from kvstore.security.signed_tokens import METHODS
-from kvstore.server.component import Component, build_components
+from kvstore.server.component import build_components
 from kvstore.server.dns import DnsConfig, build_dns_config
 from kvstore.server.feature_gates import GATE_FLAGS, GATES, parse_gates
 from kvstore.server.flags import FLAGS_BY_NAME
@@ -198,7 +199,7 @@ def build_config(settings: Settings) -> ServerConfig:
         peer_tls=peer_tls,
         ready_timeout_s=_seconds(settings, "wait-cluster-ready-timeout", 0.0),
         stop_on_stdin_eof=settings.flag("stop-on-stdin-eof"),
-        components=(*build_components(settings, notes), dns.component),
+        components=build_components(settings, notes),
         notes=tuple(notes),
     )
 

@@ -35,12 +35,13 @@ from kvstore.server.binding import (
     Ports,
     check_file_limit,
 )
-from kvstore.server.component import ComponentContext
 from kvstore.server.config import ServerConfig
+from kvstore.server.dns_serving import serving_dns
 from kvstore.server.exits import ExitCode, ServerStopError, usage_errors
 from kvstore.server.garbage import short_collections
-from kvstore.server.http import HttpServers, http_context, serving_probes
+from kvstore.server.http import HttpServers, serving_probes
 from kvstore.server.logging import LogWriter
+from kvstore.server.server_parts import ServerParts
 from kvstore.server.shutdown import (
     listen_for_eof,
     listen_for_signals,
@@ -199,8 +200,8 @@ class _Server:
     async def _serve(self, ports: Ports, cipher: SecretCipher | None) -> bool:
         """Starts the components, waits until the member can serve, and opens the ports."""
         config, member = self._config, self.member
-        context = self._build_core(ports, cipher)
-        api = context.api
+        parts = self._build_core(ports, cipher)
+        api, context = parts.api, parts.extension_context()
         api.table.slow_requests.threshold_s = config.slow_request_s
         for component in config.components:
             if running := component(context):
@@ -228,7 +229,7 @@ class _Server:
             reset = partial(root_password.reset, member, request, config.logins.bcrypt_cost)
             self._components.callback(member.supervisor.start_once("password reset", reset).cancel)
 
-        http = HttpServers(config, context)
+        http = HttpServers(parts)
         self._components.callback(http.cancel_requests)
         self._process.push_async_callback(http.stop)
         http1 = http.connect if config.http_on_client_urls else None
@@ -236,9 +237,9 @@ class _Server:
             config.grpc, config.client_urls, api.table, http1, self._tls_acceptor("grpc")
         )
         self._client_port.push_async_callback(self._drain, grpc)
-        for each in context.until_shutdown:
-            await self._streams.enter_async_context(each)
-        for each in context.while_serving:
+        if config.dns.addresses:
+            await self._streams.enter_async_context(serving_dns(parts))
+        for each in parts.additions.while_serving:
             await self._serving.enter_async_context(each)
         opening = http.open(ports)
         await startup.wait_for_learner(member)
@@ -280,7 +281,7 @@ class _Server:
         )
         return over_tcp(config.member, metrics, network)
 
-    def _build_core(self, ports: Ports, cipher: SecretCipher | None) -> ComponentContext:
+    def _build_core(self, ports: Ports, cipher: SecretCipher | None) -> ServerParts:
         """Builds the registry and the API on top of the member."""
         config = self._config
         registry = Registry(self.member, config.check_networks, config.check_methods)
@@ -288,27 +289,17 @@ class _Server:
         registry.start()
         self._api = api = build_api(self.member, registry.service, config.logins, cipher)
         self._metrics.registry.register(CatalogCollector(registry.catalog))
-        sides = filter(None, (config.client_tls, config.peer_tls))
-        context = ComponentContext(
-            self.member,
-            registry,
-            api,
-            self._metrics,
-            ports.extensions,
-            ports.dns,
-            config.host,
-            self._tls_acceptor,
-            tuple(dict.fromkeys(side.authorities for side in sides if side.authorities)),
-            partial(http_context, config, registry, api),
+        parts = ServerParts(
+            config, self.member, registry, api, self._metrics, ports, self._tls_acceptor
         )
 
         @self._streams.callback
         def close_streams() -> None:
             """Their clients then fail over to another member."""
-            for close in (registry.service.close, *context.on_shutdown):
+            for close in (registry.service.close, *parts.additions.on_shutdown):
                 close()
 
-        return context
+        return parts
 
     async def _drain(self, grpc: Http2Transport) -> None:
         # Reject the writes that still have no leader while their clients are still connected.

@@ -1,29 +1,15 @@
-"""The DNS server as a component of the server process."""
+"""Validates the flags of the DNS server."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from kvstore.base.async_import import load
-from kvstore.base.extension import declared
 from kvstore.frontends.dns.names import packed_address
 from kvstore.frontends.dns.settings import BadZoneError, DnsSettings, make_settings
-from kvstore.server.component import ComponentContext
 from kvstore.server.settings import Settings, UsageError, reject_if
 from kvstore.server.urls import BadUrlError, ListenUrl, parse_listen
 
-if TYPE_CHECKING:
-    from kvstore.frontends.dns.server import DnsServer
-
 _FLAG = "listen-dns"
-
-Names = Callable[["DnsServer", ComponentContext], AbstractAsyncContextManager[None]]
-"""Adds zones, an answer builder or `kvstore.frontends.dns.name_sources` to the responder of a
-server that is about to start. The context manager is exited once the server has stopped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,11 +18,6 @@ class DnsConfig:
 
     addresses: tuple[ListenUrl, ...]
     settings: DnsSettings
-
-    def component(self, context: ComponentContext) -> None:
-        """The `Component` that serves DNS, if it is enabled."""
-        if self.addresses:
-            context.until_shutdown.append(_serving(self.settings, context))
 
 
 def build_dns_config(settings: Settings) -> DnsConfig:
@@ -76,29 +57,3 @@ def _address(text: str, origin: str) -> ListenUrl:
     except BadUrlError as problem:
         raise UsageError(f"{origin}: {str(problem).replace('http://', '')}") from None
     return ListenUrl(text, url.host, url.port)
-
-
-@asynccontextmanager
-async def _serving(settings: DnsSettings, context: ComponentContext) -> AsyncIterator[None]:
-    # Loaded lazily, because most servers do not need the DNS library.
-    await load("kvstore.frontends.dns.server")
-    from kvstore.frontends.dns.server import DnsServer
-
-    declared_names: list[Names] = await asyncio.to_thread(declared, "dns_names")
-    server = DnsServer(settings, context.registry.catalog)
-    authenticator = context.api.authenticator
-    server.watch_users(authenticator)
-    if authenticator.audit_log:
-        server.audit(authenticator.audit_log)
-    context.metrics.registry.register(server)
-    async with AsyncExitStack() as stack:
-        for names in declared_names:
-            await stack.enter_async_context(names(server, context))
-        stack.push_async_callback(server.stop)
-        await server.start(context.dns_sockets.udp, context.dns_sockets.tcp)
-        # DNS clients cannot acknowledge a change.
-        ttl_tracker = server.responder.ttl_tracker
-        if context.member.kv.start_revision > 1:
-            ttl_tracker.assume_all(settings.ttl_s)
-        context.registry.service.subscribers.non_acking["dns"] = ttl_tracker.clients
-        yield

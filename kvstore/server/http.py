@@ -1,4 +1,4 @@
-"""The HTTP servers of a member: startup probes, its own endpoints, and the extensions' APIs.
+"""The HTTP servers of a member: startup probes, and its own endpoints.
 
 HTTP becomes available shortly after gRPC, because its modules load slowly. The ports are already
 listening in the meantime, so early connections wait instead of being refused. The server reports
@@ -9,31 +9,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from typing import TYPE_CHECKING, Final, cast
 
+from kvstore.api.additions import Routes
 from kvstore.base.async_import import load
-from kvstore.base.extension import declared
 from kvstore.base.network.listeners import BACKLOG
 from kvstore.base.network.origins import OriginPolicy
 from kvstore.base.tasks import cancel_and_wait, in_background
 from kvstore.frontends.grpc.http2.http_stream import HttpStream
-from kvstore.frontends.grpc.in_process import InProcessCalls
-from kvstore.frontends.grpc.services.method_table import GrpcApi
-from kvstore.registry.registry import Registry
 from kvstore.security.settings import TlsWrapper
 from kvstore.server.binding import Listener, Ports, tls_wrapper
-from kvstore.server.component import ComponentContext
-from kvstore.server.config import ServerConfig
+from kvstore.server.server_parts import ServerParts
 from kvstore.store.member.member import Member
 
 if TYPE_CHECKING:
     from kvstore.frontends.etcd_json.api import EtcdJsonApi
-    from kvstore.frontends.http.application import Handler
-    from kvstore.frontends.http.context import ServerContext
     from kvstore.frontends.http.server import HttpServer
 
 
@@ -44,24 +37,12 @@ _QUICK_START_S: Final = 1.0
 """The startup probe server runs only if the startup takes longer than this."""
 
 
-class Routes(Protocol):
-    """An API on the member's own HTTP port. An extension's is created from a `ServerContext`,
-    and its handlers must pass requests to an `AuthenticatedApi`."""
-
-    @property
-    def handlers(self) -> Sequence[tuple[str, Handler]]:
-        """(path, handler) pairs for the `Router`."""
-
-    def stop(self) -> None:
-        """Ends the requests in flight, and rejects new ones that need the member."""
-
-
 class HttpServers:
     """The main HTTP server and the metrics-only server."""
 
-    def __init__(self, config: ServerConfig, context: ComponentContext) -> None:
-        self._config = config
-        self._context = context
+    def __init__(self, parts: ServerParts) -> None:
+        self._config = parts.config
+        self._parts = parts
         self._servers: list[HttpServer] = []
         self._routes: list[Routes] = []
         self._connect: Callable[[], asyncio.Protocol] | None = None
@@ -91,29 +72,29 @@ class HttpServers:
 
     async def _open(self, ports: Ports) -> None:
         await load("kvstore.frontends.http.server", "kvstore.frontends.http.app")
-        context = self._context.http_context()
         if self._config.json_api:
             await load("kvstore.frontends.etcd_json.api")
             self._routes.append(self._make_json())
-        self._routes += [each(context) for each in await asyncio.to_thread(declared, "routes")]
+        for open_routes in self._parts.additions.http_routes:
+            self._routes.append(await open_routes())
         main_server, metrics_server = self._make()
         self._servers = [main_server, metrics_server]
         self._connect = await main_server.prepare()
         for waiting, stream in self._waiting.items():
             waiting.hand_over(partial(self.connect, stream))
         self._waiting.clear()
-        await _serve(main_server, ports.http, self._context.tls_acceptor("http"))
+        await _serve(main_server, ports.http, self._parts.tls_acceptor("http"))
         await metrics_server.prepare()
-        await _serve(metrics_server, ports.metrics, self._context.tls_acceptor("http"))
+        await _serve(metrics_server, ports.metrics, self._parts.tls_acceptor("http"))
 
     def _make_json(self) -> EtcdJsonApi:
         from kvstore.frontends.etcd_json.api import EtcdJsonApi
 
         max_request_bytes = self._config.grpc.max_request_bytes
-        return EtcdJsonApi(self._context.api.table, max_request_bytes, self._auth_enabled)
+        return EtcdJsonApi(self._parts.api.table, max_request_bytes, self._auth_enabled)
 
     def _auth_enabled(self) -> bool:
-        return self._context.api.authenticator.auth.enabled
+        return self._parts.api.authenticator.auth.enabled
 
     def _make(self) -> tuple[HttpServer, HttpServer]:
         """Creates the main server and the metrics-only server."""
@@ -128,9 +109,9 @@ class HttpServers:
         from kvstore.frontends.http.health import HealthChecks
         from kvstore.frontends.http.server import HttpServer
 
-        config, member, metrics = self._config, self._context.member, self._context.metrics
+        config, member, metrics = self._config, self._parts.member, self._parts.metrics
         for collector in (
-            self._context.api.collector,
+            self._parts.api.collector,
             MemberCollector(member),
             HealthCollector(metrics),
             OsCollector(),
@@ -151,11 +132,11 @@ class HttpServers:
                     requires_login=self._auth_enabled,
                     with_version=is_main,
                     extra_routes=extra_handlers if is_main else (),
-                    cache=self._context.registry.service.catalog.responses if is_main else None,
+                    cache=self._parts.registry.service.catalog.responses if is_main else None,
                 ),
                 port,
-                self._context.middlewares if is_main else (),
-                self._context.api.table.slow_requests,
+                self._parts.additions.middlewares if is_main else (),
+                self._parts.api.table.slow_requests,
             )
             for port, is_main in (("http", True), ("metrics", False))
         )
@@ -173,25 +154,6 @@ class HttpServers:
             waiting.close()
         for server in self._servers:
             await server.stop()
-
-
-def http_context(config: ServerConfig, registry: Registry, api: GrpcApi) -> ServerContext:
-    """Returns the dependencies of the HTTP handlers. Their modules must already be loaded."""
-    from kvstore.frontends.http.authentication import HttpAuthenticator
-    from kvstore.frontends.http.context import ServerContext
-
-    return ServerContext(
-        registry.member,
-        registry.service,
-        InProcessCalls(api.table),
-        HttpAuthenticator(api.authenticator),
-        datacenter=config.datacenter,
-        host=config.host,
-        origin_policy=config.origin_policy,
-        max_request_bytes=config.grpc.max_request_bytes,
-        parts=api.parts,
-        http_writes=config.http_writes,
-    )
 
 
 async def _serve(server: HttpServer, listeners: Sequence[Listener], tls: TlsWrapper | None) -> None:
@@ -245,32 +207,6 @@ class _EarlyConnection(asyncio.Protocol):
     def close(self) -> None:
         if self._transport is not None:
             self._transport.abort()
-
-
-@contextlib.asynccontextmanager
-async def serving_api(context: ComponentContext, name: str, module: str) -> AsyncIterator[None]:
-    """Serves the application that `make_app` in `module` returns, on the sockets of --listen-NAME.
-
-    Raises TypeError unless it comes from `AuthenticatedApi.application`. On exit, it responds to
-    pending blocking queries.
-    """
-    await load("kvstore.frontends.http.server", "kvstore.frontends.http.authenticated_api", module)
-    from kvstore.frontends.http.authenticated_api import AuthenticatedApplication
-    from kvstore.frontends.http.server import HttpServer
-
-    app = importlib.import_module(module).make_app(context.http_context())
-    if not isinstance(app, AuthenticatedApplication):
-        raise TypeError(
-            f"cannot serve --listen-{name}: the application of {module} does not authenticate "
-            "requests; create it with AuthenticatedApi.application"
-        )
-    server = HttpServer(app, name, context.middlewares, context.api.table.slow_requests)
-    try:
-        await server.prepare()
-        await _serve(server, context.sockets[f"listen-{name}"], context.tls_acceptor("http"))
-        yield
-    finally:
-        await server.stop()
 
 
 def serving_probes(

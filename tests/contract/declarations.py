@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from importlib import import_module
+from pathlib import Path
 from pkgutil import iter_modules
 from typing import Final
 
@@ -28,7 +29,12 @@ PORT_FLAGS: Final = {each.name for each in FLAGS if each.name.startswith("listen
     "listen-curve-preferences"
 }
 """All flags that open a port, whether or not they are declared as listeners."""
-ROUTE_SETS: Final = tuple(each.name for each in installed() if each.routes)
+ROUTE_SETS: Final = tuple(
+    each.name
+    for each in installed()
+    for directory in import_module(each.package).__path__
+    if any(".http_routes(" in path.read_text() for path in Path(directory).rglob("*.py"))
+)
 """The extensions that have routes on the member's own HTTP port."""
 RPCS: Final = {
     path: rule.name.lower()

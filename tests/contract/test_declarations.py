@@ -38,6 +38,7 @@ def test_audit_rules_can_match(extension: Extension) -> None:
     rules = extension.load(extension.audit_rules)
     assert {path.split("/")[1] for path in rules.rpcs} <= extension.rpcs.keys()
     assert rules.rpcs.keys() <= RPCS.keys()
-    assert not rules.routes or extension.listeners or extension.routes or extension.api_handlers
+    has_routes = extension.name in ROUTE_SETS or "ui.handlers" in extension.contributions
+    assert not rules.routes or extension.listeners or has_routes
     for pattern in (*rules.routes, *extension.secret_paths):
         re.compile(pattern)

@@ -86,7 +86,7 @@ WITHOUT_SUCH_TASKS = {
         "store/member/key_values.py",
     ),
     *("extensions/consul/catalog/registration.py", "store/member/users.py"),
-    "store/member/writes/admission.py",
+    *("store/member/writes/admission.py", "api/store.py"),
     # It only clears an alarm, after a majority has just confirmed its history.
     "store/member/maintenance/corruption_checker.py",
     # They only add or update.

@@ -104,7 +104,7 @@ FOREIGN_FLAGS = {
     *("--build", "--dns", "--dns-search", "--from-file", "--profile", "--unix-socket"),
     *("--init-groups", "--pdeathsig", "--regid", "--reuid"),
     *("--app-dir", "--chdir", "--graceful-timeout", "--lifespan", "--preload", "--workers"),
-    "--hello-name",  # the example in docs/internals/extending.md
+    "--listen-hello",  # the example in docs/internals/extending.md
 }
 LIBRARY_METRICS = {"process_resident_memory_bytes"}
 

@@ -5,16 +5,24 @@ from __future__ import annotations
 import ast
 import re
 import subprocess
+import tomllib
 from collections.abc import Iterable, Iterator
 from functools import cache
 from graphlib import TopologicalSorter
-from importlib import import_module
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
 from kvstore.base.extension import installed
+from tests.support.member_state import (
+    Name,
+    defined_at,
+    has_member_state,
+    names_in,
+    parsed,
+    signature_of,
+)
 
 pytestmark = pytest.mark.integration
 
@@ -60,91 +68,25 @@ for frontend in ("dns", "etcd_json"):
         "kvstore.frontends.grpc",
         "kvstore.frontends.http",
     }
-# An extension may import the core and the extensions that it declares. Nothing else imports one.
-BELOW_EXTENSIONS = set(PACKAGES) - {"raft", "kvstore.testing", "kvstore.integrations"}
+PACKAGES["kvstore.api"] = {
+    *BELOW_FRONTENDS,
+    *("kvstore.store.statemachine", "kvstore.store.watch", "kvstore.frontends"),
+}
+PACKAGES["kvstore.server"].add("kvstore.api")
+# Nothing imports an extension, except the contributions to it. The tests under "Extensions" below
+# restrict what extensions import from these packages.
+BELOW_EXTENSIONS = set(PACKAGES) - {
+    *("raft", "kvstore.store.peers", "kvstore.testing", "kvstore.integrations")
+}
+CONTRIBUTIONS: dict[str, set[str]] = {}
+"""The modules that are contributions, with the packages of their receivers."""
 for extension in installed():
-    required = {f"kvstore.extensions.{name}" for name in extension.requires}
-    PACKAGES[extension.package] = BELOW_EXTENSIONS | required
-# The modules that extensions may import, besides generated messages. To use another name, add it to
-# its package's interface.
-CORE_INTERFACE = {
-    "kvstore",
-    "kvstore.agent.config_file",
-    "kvstore.agent.importer.destination",
-    "kvstore.agent.importer.http_client",
-    "kvstore.agent.importer.importer",
-    "kvstore.agent.importer.interface",
-    "kvstore.agent.interface",
-    "kvstore.agent.runtime_interface",
-    "kvstore.base.network.aiohttp_resolver",
-    "kvstore.base.async_interface",
-    "kvstore.base.atomic_files",
-    "kvstore.base.audit_events",
-    "kvstore.base.audit_notes",
-    "kvstore.base.bounded_cache",
-    "kvstore.base.disk_size",
-    "kvstore.base.extension",
-    "kvstore.base.extras",
-    "kvstore.base.parsing.fast_json",
-    "kvstore.base.flag",
-    "kvstore.base.parsing.go_values",
-    "kvstore.base.memory",
-    "kvstore.base.metrics",
-    "kvstore.base.protobuf_wire",
-    "kvstore.base.result_meter",
-    "kvstore.base.sanitize",
-    "kvstore.base.parsing.strict_yaml",
-    "kvstore.base.parsing.text_files",
-    "kvstore.base.paths",
-    "kvstore.base.versions",
-    "kvstore.cli.agent_runner",
-    "kvstore.cli.backup_files",
-    "kvstore.cli.import_sources",
-    "kvstore.cli.interface",
-    "kvstore.cli.passwords",
-    "kvstore.cli.service_output.import_report",
-    "kvstore.cli.service_output.interface",
-    "kvstore.cli.service_output.parse",
-    "kvstore.cli.service_output.terminal",
-    "kvstore.errors",
-    "kvstore.frontends.dns.interface",
-    "kvstore.frontends.grpc.interface",
-    "kvstore.frontends.http.api_base",
-    "kvstore.frontends.http.interface",
-    "kvstore.frontends.http.time_slicing",
-    "kvstore.model.checks.interface",
-    "kvstore.model.checks.probe_interface",
-    "kvstore.model.instances",
-    "kvstore.model.interface",
-    "kvstore.model.key_copies",
-    "kvstore.registry.interface",
-    "kvstore.security.interface",
-    "kvstore.security.pki_interface",
-    "kvstore.server.backups",
-    "kvstore.server.interface",
-    "kvstore.store.backup.interface",
-    "kvstore.store.backup.unpacking",
-    "kvstore.store.member.interface",
-    "kvstore.store.statemachine",
-    "kvstore.store.statemachine.auth.acl",
-    "kvstore.store.statemachine.consul.records",
-    "kvstore.store.statemachine.znodes",
-}
-CLIENT_INTERFACE = {
-    "kvstore.client",
-    "kvstore.client.aio",
-    "kvstore.client.aio.connection",
-    "kvstore.client.aio.platform",
-    "kvstore.client.base",
-    "kvstore.client.call",
-    "kvstore.client.transport.endpoints",
-    "kvstore.client.identities",
-    "kvstore.client.mesh",
-    "kvstore.client.operations",
-    "kvstore.client.registry",
-    "kvstore.client.registry.operations",
-    "kvstore.client.transport.tls",
-}
+    PACKAGES[extension.package] = BELOW_EXTENSIONS
+    for point, reference in extension.contributions.items():
+        receivers = CONTRIBUTIONS.setdefault(
+            f"{extension.package}.{reference.split(':')[0]}", set()
+        )
+        receivers.add(f"kvstore.extensions.{point.partition('.')[0]}")
 
 
 @cache
@@ -229,7 +171,7 @@ def attributes_in(path: Path, names: set[str], owner: str = "") -> Iterator[ast.
 
 def allowed(importer: str, imported: str) -> bool:
     own, other = package_of(importer), package_of(imported)
-    if other == own:
+    if other == own or other in CONTRIBUTIONS.get(importer, ()):
         return True
     if imported == "kvstore":
         return own != "raft"
@@ -252,28 +194,175 @@ def test_imports_respect_the_layers() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_extensions_import_exactly_the_listed_modules() -> None:
-    imported = {
-        name
-        for path in sources("kvstore/extensions")
-        for _, name in outline_of(path).imports
-        if name.split(".")[0] in ("raft", "kvstore")
-        and not name.startswith(("kvstore.extensions", "kvstore.pb"))
+# ---- Extensions ----------------------------------------------------------------------------------
+
+MEMBER_PACKAGES = ("kvstore.store", "kvstore.registry", "kvstore.frontends", "kvstore.server")
+"""The packages that have both plain values and the state of a running member."""
+FILE_PACKAGES = ("kvstore.store.storage", "kvstore.store.member.data")
+DATA_TYPES = {
+    "kvstore.store.statemachine.znodes": "zookeeper",
+    "kvstore.store.statemachine.consul": "consul",
+    "kvstore.store.statemachine.auth.acl": "consul",
+}
+"""The core's data types that only one extension uses."""
+API_CLASSES = {
+    "store": ("kvstore.api.store", "StoreApi"),
+    "registry": ("kvstore.api.registry", "RegistryApi"),
+    "access": ("kvstore.api.access", "AccessApi"),
+    "serve": ("kvstore.api.serve", "ServeApi"),
+    "member": ("kvstore.api.member", "MemberApi"),
+    "names": ("kvstore.api.dns_names", "DnsNames"),
+}
+"""By the name of the attributes and variables that hold them."""
+HANDLES = {
+    ("kvstore.frontends.dns.authorization", "AuthorizedCatalog"),
+    ("kvstore.frontends.grpc.keys", "AsyncKV"),
+    ("kvstore.registry.cached_lookups", "CachedLookups"),
+    ("kvstore.store.member.maintenance.cleanup", "Ages"),
+}
+"""The results of the API's operations that only their constructors tie to the member."""
+UNCONVERTED = {
+    path.stem: tomllib.loads(path.read_text())
+    for path in (ROOT / "tests/unit/unconverted").glob("*.toml")
+}
+"""The extensions that still use `kvstore.api.unconverted`: the `internals` that each imports, and
+the `operations` of the API that it does not call yet. Add none."""
+
+
+def core_imports(extension: str) -> set[Name]:
+    """Returns the names that an extension imports from the core, including those of modules."""
+    imported = set()
+    for path in sources(f"kvstore/extensions/{extension}"):
+        outline = outline_of(path)
+        modules = {module for _, module in outline.imports} - {it for it, _ in outline.names}
+        imported |= {each for each in outline.names if not is_module(".".join(each))}
+        imported |= {
+            (module, name)
+            for module in modules
+            if module.startswith(MEMBER_PACKAGES)
+            for name in parsed(module).definitions
+            if not name.startswith("_")
+        }
+    return {
+        each
+        for each in imported
+        if each[0].startswith("kvstore.") and not each[0].startswith("kvstore.extensions")
     }
-    assert imported == CORE_INTERFACE | CLIENT_INTERFACE
 
 
-def test_interfaces_export_exactly_what_extensions_import() -> None:
-    """The core imports the modules behind an interface, and so loads only what it needs."""
-    used: dict[str, set[str]] = {name: set() for name in CORE_INTERFACE if "interface" in name}
+def is_internal(name: Name) -> bool:
+    """Returns whether an extension must use the API instead of this definition."""
+    module, last = name
+    if module.startswith(FILE_PACKAGES):
+        is_class = isinstance(parsed(module).definitions.get(last), ast.ClassDef)
+        if is_class and not last.endswith("Error"):
+            return True
+    if module.startswith(MEMBER_PACKAGES):
+        return has_member_state(name) and name not in HANDLES
+    return module == "kvstore.api.unconverted"
+
+
+@pytest.mark.parametrize("extension", [each.name for each in installed()])
+def test_extensions_import_only_the_api_libraries_and_values(extension: str) -> None:
+    imported = core_imports(extension)
+    internals = {name for module, name in imported if is_internal((module, name))}
+    assert internals == set(UNCONVERTED.get(extension, {}).get("internals", ()))
+    for module, name in imported:
+        if not module.startswith(("kvstore.client", "kvstore.pb")):  # These export by design.
+            assert defined_at((module, name)) == (module, name), (
+                "import it from where it is defined"
+            )
+        for package, owner in DATA_TYPES.items():
+            assert extension == owner or not module.startswith(package), f"{module} is {owner}'s"
+
+
+def test_internals_are_told_from_values() -> None:
+    for name in (
+        "kvstore.store.member.users.Users",
+        "kvstore.store.member.roles.ReadingMember",
+        "kvstore.store.statemachine.StateMachine",
+        "kvstore.store.storage.wal.index.RecordMark",
+        "kvstore.registry.catalog.Catalog",
+        "kvstore.registry.authorization.permit_key",
+        "kvstore.frontends.grpc.service.GrpcService",
+        "kvstore.frontends.grpc.services.method_table.GrpcApi",
+        "kvstore.server.server_parts.ServerParts",
+    ):
+        module, _, last = name.rpartition(".")
+        assert is_internal((module, last)), name
+    assert not is_internal(("kvstore.registry.catalog_entries", "CatalogEntry"))
+    assert not is_internal(("kvstore.registry.authorization", "may_read"))
+
+
+def test_code_in_the_member_imports_no_toolkit_of_another_process() -> None:
+    for path in sources("kvstore/extensions"):
+        modules = [module for _, module in outline_of(path).imports]
+        if any(each.startswith("kvstore.api") for each in modules):
+            toolkits = [
+                each for each in modules if each.startswith(("kvstore.cli.", "kvstore.agent"))
+            ]
+            assert not toolkits, path
+
+
+def test_only_its_receiver_loads_a_contribution_that_imports_it() -> None:
+    dependent = {
+        module_name(path)
+        for path in sources("kvstore/extensions")
+        for _, module in outline_of(path).imports
+        if package_of(module) in CONTRIBUTIONS.get(module_name(path), ())
+    }
+    assert dependent
     for path in sources("kvstore"):
-        for module, name in outline_of(path).names:
-            if module in used:
-                assert "extensions" in path.relative_to(ROOT).parts, f"{path} imports {module}"
-                used[module].add(name)
-    for module, names in used.items():
-        assert set(import_module(module).__all__) == names, module
+        assert dependent.isdisjoint(module for _, module in outline_of(path).imports), path
 
+
+def test_every_contribution_has_a_receiver() -> None:
+    """A misspelled point would never be loaded."""
+    for point in {point for each in installed() for point in each.contributions}:
+        paths = sources(f"kvstore/extensions/{point.partition('.')[0]}")
+        assert any(f'contributed("{point}")' in path.read_text() for path in paths), point
+
+
+def test_the_api_hands_out_no_internals() -> None:
+    def internals_of(name: Name) -> set[Name]:
+        types = signature_of(parsed(name[0]).definitions[name[1]], with_constructor=False)
+        mentioned = (it for it in names_in(name[0], types) if not it[0].startswith("kvstore.api"))
+        return set(filter(has_member_state, mentioned))
+
+    assert set().union(*map(internals_of, API_CLASSES.values())) == HANDLES
+    for handle in HANDLES:
+        assert not internals_of(handle), handle
+
+
+def operations_of(name: Name) -> set[str]:
+    """Returns the public methods and attributes of a class."""
+    definition = parsed(name[0]).definitions[name[1]]
+    assert isinstance(definition, ast.ClassDef)
+    found = {getattr(each, "name", "_") for each in definition.body}
+    for node in ast.walk(definition):
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            found |= {node.attr} if ast.unparse(node.value) == "self" else set()
+    return {each for each in found if not each.startswith("_")}
+
+
+def test_every_operation_of_the_api_has_a_caller() -> None:
+    """A use is recognized by its receiver, as in `context.store.grant` or `self._store.grant`."""
+    operations = {
+        f"{part}.{it}" for part, name in API_CLASSES.items() for it in operations_of(name)
+    }
+    converted = (each.name for each in installed() if each.name not in UNCONVERTED)
+    callers = sources(*(f"kvstore/extensions/{name}" for name in converted))
+    used = {
+        ".".join(use)
+        for path in (*callers, ROOT / "kvstore/api/authenticated_api.py")
+        for use in re.findall(rf"\b_?({'|'.join(API_CLASSES)})\.(?=(\w+))", path.read_text())
+    }
+    expected = {each for entry in UNCONVERTED.values() for each in entry["operations"]}
+    assert not operations - used - expected, "delete the operations that no extension uses"
+    assert not expected - operations
+
+
+# ---- Other conventions ---------------------------------------------------------------------------
 
 SERVERS = {
     "create_server", "create_unix_server", "start_server", "start_unix_server", "sock_accept",
@@ -425,6 +514,10 @@ def test_layer_check_rejects_forbidden_imports() -> None:
     assert allowed("kvstore.store.member.member", "raft.node")
     assert not allowed("kvstore.server.daemon", "kvstore.extensions.mesh.component")
     assert not allowed("kvstore.extensions.eureka.app", "kvstore.extensions.consul.app")
+    assert allowed("kvstore.extensions.backups.checks", "kvstore.extensions.doctor.findings")
+    assert not allowed("kvstore.extensions.backups.job", "kvstore.extensions.doctor.findings")
+    assert not allowed("kvstore.extensions.eureka.app", "raft.node")
+    assert not allowed("kvstore.api.serve", "kvstore.server.config")
 
 
 def test_modules_have_a_docstring() -> None:

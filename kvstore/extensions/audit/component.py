@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 
+from kvstore.api.context import Component, ExtensionContext
 from kvstore.base.async_import import load
 from kvstore.extensions.audit.flags import AUDIT_FLAGS, KINDS, AuditSettings
-from kvstore.server.component import Component, ComponentContext
 from kvstore.server.exits import ExitCode, ServerStopError
 from kvstore.server.settings import Settings, reject_if
 
@@ -51,7 +51,7 @@ def configure_audit(settings: Settings, _notes: list[str]) -> Component | None:
 
 
 @contextlib.asynccontextmanager
-async def _auditing(settings: AuditSettings, context: ComponentContext) -> AsyncIterator[None]:
+async def _auditing(settings: AuditSettings, context: ExtensionContext) -> AsyncIterator[None]:
     """Opens the log. The daemon closes it last, because HTTP requests outlive components."""
     await load("kvstore.extensions.audit.http_requests", "kvstore.extensions.audit.rpcs")
     from kvstore.extensions.audit.http_requests import audit_middleware
@@ -59,14 +59,14 @@ async def _auditing(settings: AuditSettings, context: ComponentContext) -> Async
     from kvstore.extensions.audit.rpcs import install_auditing
 
     try:
-        log = AuditLog(settings, context.member.config.name)
+        log = AuditLog(settings, context.member.name)
     except OSError as error:
         message = f"cannot open the audit log {settings.path}: {error.strerror} (--audit-log)"
         if error.errno == errno.ENXIO:
             message += "; a pipe needs a reader first, and a socket cannot be opened: use a file"
         raise ServerStopError(ExitCode.USAGE, message) from None
-    context.api.authenticator.audit_log = log
-    context.metrics.registry.register(log)
-    install_auditing(context.api.table, context.api.authenticator, log)
-    context.middlewares.insert(0, audit_middleware(log, context.api.authenticator))
+    context.access.attach_audit_log(log)
+    context.member.metrics.register(log)
+    install_auditing(context.serve, context.access, log)
+    context.serve.middleware(audit_middleware(log, context.access), outermost=True)
     yield

@@ -12,6 +12,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
+from kvstore.api.access import AccessApi
 from kvstore.base.audit_events import (
     CHANGE,
     DENIED,
@@ -27,7 +28,7 @@ from kvstore.base.audit_notes import CURRENT, AuditedRequest
 from kvstore.base.extension import declared, without_secret_path
 from kvstore.base.network.origins import READ_METHODS
 from kvstore.extensions.audit.log import AuditLog
-from kvstore.frontends.grpc.authentication import Authenticator, actor_of
+from kvstore.frontends.grpc.authentication import actor_of
 from kvstore.frontends.http.application import Handler, Middleware
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response
@@ -44,7 +45,7 @@ _PATTERNS: Final = [
 ]
 
 
-def audit_middleware(log: AuditLog, authenticator: Authenticator) -> Middleware:
+def audit_middleware(log: AuditLog, access: AccessApi) -> Middleware:
     """Returns the middleware, which must run before any other that can deny a request."""
 
     async def audit(handler: Handler, request: Request) -> Response | Wait:
@@ -64,7 +65,7 @@ def audit_middleware(log: AuditLog, authenticator: Authenticator) -> Middleware:
             # After a wait, the request passes through here again.
             if not (event.recorded or isinstance(result, Wait)):
                 status = 0 if result is None else result.status
-                _record(log, event, request, status, authenticator.auth)
+                _record(log, event, request, status, access.state)
             event.body = None
         return result
 

@@ -1,6 +1,6 @@
 """Records RPCs in the audit log, whichever transport or front end they come from.
 
-`install_auditing` wraps every handler in the method table, so nothing here runs when the audit log
+`install_auditing` wraps the handler of every RPC, so nothing here runs when the audit log
 is disabled.
 """
 
@@ -18,6 +18,8 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto as Field
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.message import DecodeError
 
+from kvstore.api.access import AccessApi
+from kvstore.api.serve import ServeApi
 from kvstore.base.audit_events import (
     CHANGE,
     DENIED,
@@ -30,16 +32,15 @@ from kvstore.base.audit_events import (
 )
 from kvstore.base.audit_notes import CURRENT, AuditedRequest
 from kvstore.base.protobuf_wire import bytes_field, read_varint
-from kvstore.errors import EtcdError, UnparsedRequestError, detach
+from kvstore.errors import EtcdError, UnparsedRequestError
 from kvstore.extensions.audit.log import AuditLog, encode_keys
 from kvstore.extensions.audit.rpc_rules import AUDIT_RULES, DEFAULT_RULE
-from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError, actor_of
+from kvstore.frontends.grpc.authentication import actor_of
 from kvstore.frontends.grpc.authorization import RULES, AccessRule
 from kvstore.frontends.grpc.call import (
     BidiMethod,
     Call,
     Method,
-    MethodTable,
     Session,
     SessionHandler,
     StreamMethod,
@@ -60,29 +61,22 @@ _IGNORING: Final = (b"\x28\x01", b"\x30\x01")
 """The end of a put with `ignore_value` or `ignore_lease`, which a batch would not record."""
 
 
-def install_auditing(table: MethodTable, authenticator: Authenticator, log: AuditLog) -> None:
+def install_auditing(serve: ServeApi, access: AccessApi, log: AuditLog) -> None:
     """Audits all methods. Call it after they are registered and before serving clients."""
-    auditors = {method.path: _MethodAuditor(method, authenticator, log) for method in table}
-    if put := table.get(_PUT):
-        auditors[_PUT] = _PutAuditor(put, authenticator, log)
-    for method in table:
-        auditor = auditors[method.path]
+    auditors: dict[str, _MethodAuditor] = {}
+    for method in serve.rpc_methods():
+        auditor_type = _PutAuditor if method.path == _PUT else _MethodAuditor
+        auditor = auditors[method.path] = auditor_type(method, access, log)
         if isinstance(method, BidiMethod):
             method.handler = partial(_AuditedSession, auditor, method.handler)
         elif isinstance(method, UnaryMethod | StreamMethod):
             method.handler = auditor.wrap(method.handler)
-    authenticate = table.authenticate
 
-    def authenticate_large_request(source: Any) -> None:
-        """Such a request is denied before it reaches its handler."""
-        try:
-            authenticate(source)
-        except EtcdError as error:
-            if hasattr(source, "method"):  # otherwise the HTTP server records it
-                auditors[source.method.path].record_denial(source, error, {})
-            raise
+    def record_early_denial(source: Any, error: EtcdError) -> None:
+        if hasattr(source, "method"):  # otherwise the HTTP server records it
+            auditors[source.method.path].record_denial(source, error, {})
 
-    table.authenticate = authenticate_large_request
+    serve.subscribe_to_early_denials(record_early_denial)
 
 
 def _without_pairs(response: bytes, at: int, stop: int, is_txn: bool) -> bytes:
@@ -106,14 +100,14 @@ def _without_pairs(response: bytes, at: int, stop: int, is_txn: bool) -> bytes:
 class _MethodAuditor:
     """Records the calls of one method."""
 
-    def __init__(self, method: Method, authenticator: Authenticator, log: AuditLog) -> None:
+    def __init__(self, method: Method, access: AccessApi, log: AuditLog) -> None:
         self._operation = f"{method.service.rpartition('.')[2]}/{method.name}"
         rule = AUDIT_RULES.get(method.path, DEFAULT_RULE)
         self._api = rule.api
         self._kind: str | None = rule.kind
         self._describe: Callable[[Any, Any], Fields] = rule.describe
         self._applies: Callable[[Any], bool] | None = rule.applies
-        self._authenticator = authenticator
+        self._access = access
         self._is_open = RULES.get(method.path) is AccessRule.OPEN
         self._log = log
         if not isinstance(method, BidiMethod):
@@ -123,12 +117,12 @@ class _MethodAuditor:
 
     def wrap(self, handler: Any) -> Any:
         """Returns a unary or server-streaming handler whose calls are recorded when they end."""
-        completed, authenticator, is_open = self._completed, self._authenticator, self._is_open
+        completed, access, is_open = self._completed, self._access, self._is_open
 
         def audited(call: Call) -> Any:
             # Capture these now: a call can invalidate its own token, handlers discard the payload,
             # and writes complete outside the request's context.
-            principal = self._identify(call) if authenticator.auth.enabled and not is_open else None
+            principal = access.identify(call) if access.enabled and not is_open else None
             call.observer = partial(completed, principal, call.payload, CURRENT.get())
             return handler(call)
 
@@ -172,15 +166,15 @@ class _MethodAuditor:
         if kind == LOGIN:
             # A name that belongs to no user may be a password in the wrong field.
             name = "" if request is None else request.name
-            name = name if name in self._authenticator.auth.users else ""
+            name = name if name in self._access.state.users else ""
             actor = api, call.peer, name, "password"
         else:
             principal = call.principal or principal
-            if principal is None and self._authenticator.auth.enabled and not self._is_open:
+            if principal is None and self._access.enabled and not self._is_open:
                 # The login was not applied at first, and a traced call is authenticated by proxy.
-                principal = self._identify(call)
+                principal = self._access.identify(call)
             actor = actor_of(api, call.peer, principal)
-        anonymous = actor[3] == "none" and self._authenticator.auth.enabled
+        anonymous = actor[3] == "none" and self._access.enabled
         self._log.record(
             kind or DENIED, actor, self._operation, result, fields, anonymous=anonymous
         )
@@ -193,24 +187,15 @@ class _MethodAuditor:
         fields["error"] = error_text(error)
         if http is not None and http.peer == source.peer:
             api, fields["request"], http.recorded = http.api, http.operation, True
-        actor = actor_of(api, source.peer, self._identify(source))
+        actor = actor_of(api, source.peer, self._access.identify(source))
         self._log.record(DENIED, actor, self._operation, DENIED, fields)
-
-    def _identify(self, source: Any) -> Principal | None:
-        try:
-            return self._authenticator.find(source)
-        except LoginNotAppliedError:
-            return None
-        except EtcdError as error:
-            detach(error)
-            return None
 
 
 class _PutAuditor(_MethodAuditor):
     """Encodes the successful puts of one event loop iteration together, which is much cheaper."""
 
-    def __init__(self, method: Method, authenticator: Authenticator, log: AuditLog) -> None:
-        super().__init__(method, authenticator, log)
+    def __init__(self, method: Method, access: AccessApi, log: AuditLog) -> None:
+        super().__init__(method, access, log)
         self._puts: list[tuple[str, Principal | None, bytes, bytes]] = []
         log.flush = self._flush
 
@@ -223,7 +208,7 @@ class _PutAuditor(_MethodAuditor):
         body: bytes,
         error: EtcdError | None,
     ) -> None:
-        unidentified = principal is None and self._authenticator.auth.enabled
+        unidentified = principal is None and self._access.enabled
         if error is not None or http is not None or unidentified or payload.endswith(_IGNORING):
             super()._completed(principal, payload, http, call, body, error)
             return

@@ -16,7 +16,8 @@ Scheduled backups:
 - `schedule`: the rule that picks the member for the next backup
 - `job`, `job_process`: the subprocess that accesses the destination
 
-`cli` adds destinations to the `snapshot` commands, and `checks` is the check for `kvstore doctor`.
+`cli` adds destinations to the `snapshot` commands. `checks` and `member_report` contribute to
+`kvstore doctor`, and `cluster_status` to the web UI.
 """
 
 from kvstore.base.extension import Extension
@@ -24,10 +25,13 @@ from kvstore.extensions.backups.flags import BACKUP_FLAGS
 
 EXTENSION = Extension(
     __name__,
-    requires=("doctor",),
     flags={"Scheduled backups": BACKUP_FLAGS},
     component="component:configure_backups",
     owned_keys="key_copies:BackupKeyOwner",
     backup_source="cli:BackupSource",
-    checks="checks:CHECKS",
+    contributions={
+        "doctor.checks": "checks:CHECKS",
+        "doctor.member_report": "member_report:add_to_report",
+        "ui.backup_status": "cluster_status:backup_status",
+    },
 )

@@ -5,9 +5,8 @@ from __future__ import annotations
 from os.path import abspath
 from pathlib import Path
 
+from kvstore.api.context import Component, ExtensionContext
 from kvstore.extensions.backups.flags import BACKUP_FLAGS
-from kvstore.extensions.doctor.service import DiagnosticsService
-from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings, UsageError, reject_if
 
 
@@ -22,6 +21,7 @@ def configure_backups(settings: Settings, _notes: list[str]) -> Component | None
         return None
     from kvstore.extensions.backups.job import BackupJobs, BackupSettings
     from kvstore.extensions.backups.mark_recorder import recording_marks
+    from kvstore.extensions.backups.member_report import ScheduledBackups
     from kvstore.extensions.backups.scheduler import Scheduler
 
     backups = BackupSettings(
@@ -47,13 +47,13 @@ def configure_backups(settings: Settings, _notes: list[str]) -> Component | None
         )
     _check_destination(settings)
 
-    def component(context: ComponentContext) -> None:
-        jobs = BackupJobs(context.member, backups)
-        if diagnostics := context.api.parts.get(DiagnosticsService):
-            diagnostics.check_backup = jobs.check
+    def component(context: ExtensionContext) -> None:
+        jobs = BackupJobs(context, backups)
         scheduler = Scheduler(context.member, jobs, backups.interval_s)
-        context.metrics.registry.register(scheduler)
-        context.while_serving.extend((recording_marks(context.member), scheduler.running()))
+        context.member.metrics.register(scheduler)
+        context.member.share(ScheduledBackups(scheduler.status, jobs.check))
+        context.serve.while_serving(recording_marks(context.store, context.member))
+        context.serve.while_serving(scheduler.running())
 
     return component
 

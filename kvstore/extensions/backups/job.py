@@ -17,14 +17,12 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from dataclasses import asdict, dataclass
 from typing import Any, Final, cast
 
+from kvstore.api.context import ExtensionContext
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.lineage import LINEAGE_KEY, lineage_in, new_value, read_request
 from kvstore.extensions.backups.schedule import GoodBackup
-from kvstore.pb import rpc_pb2
-from kvstore.store.member.callbacks import awaited
 from kvstore.store.member.limits import ENOUGH_FREE_DISK_BYTES
-from kvstore.store.member.member import Member
-from kvstore.store.member.results import ReadResult
+from kvstore.store.statemachine.auth.principal import MEMBER
 from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchItem
 from kvstore.store.storage.subprocesses import start_module
 
@@ -59,8 +57,9 @@ class BackupSettings:
 class BackupJobs:
     """The operations on one member's destination. They raise JobError or EtcdError."""
 
-    def __init__(self, member: Member, settings: BackupSettings) -> None:
-        self._member = member
+    def __init__(self, context: ExtensionContext, settings: BackupSettings) -> None:
+        self._store = context.store
+        self._member = context.member
         self._settings = settings
 
     async def find_last(self) -> GoodBackup | None:
@@ -68,14 +67,14 @@ class BackupJobs:
         timeout_s = min(self._settings.timeout_s, _LIST_TIMEOUT_S)
         lineage = await self._read_lineage()
         found = await self._run("find_last", timeout_s, lineage=lineage)
-        if found is None or found["revision"] > self._member.revision:
+        if found is None or found["revision"] > self._store.revision:
             return None  # A later revision predates a restore, or this member is behind.
         return GoodBackup(**found)
 
     async def save(self) -> tuple[str, int]:
         """Stores and verifies a backup. Returns its name and revision."""
         lineage = await self._ensure_lineage()
-        members = self._member.machine.members.values()
+        members = self._member.members.values()
         saved = await self._run(
             "save",
             self._settings.timeout_s,
@@ -84,7 +83,7 @@ class BackupJobs:
             peer_urls=sorted(
                 url for each in members if not each.is_learner for url in each.peer_urls
             ),
-            scratch_dir=str(self._member.config.data_dir),
+            scratch_dir=str(self._member.data_dir),
             reserved_bytes=ENOUGH_FREE_DISK_BYTES,
         )
         return saved["name"], saved["revision"]
@@ -105,16 +104,15 @@ class BackupJobs:
             return {"error": str(error)}
 
     async def _read_lineage(self) -> str:
-        result: ReadResult = await awaited(lambda done: self._member.kv.range(read_request(), done))
-        return lineage_in(rpc_pb2.RangeResponse.FromString(result.body))
+        return lineage_in(await self._store.range(read_request()))
 
     async def _ensure_lineage(self) -> str:
         """Returns the lineage, or "" if it cannot be created, as when the store is full."""
-        await self._member.linearize()
+        await self._store.linearize()
         if not await self._read_lineage():
             item = BatchItem(LINEAGE_KEY, ABSENT, BatchAction.PUT_KEEP, new_value())
             try:
-                await self._member.kv.write_batch_async([item])
+                await self._store.write_batch([item], MEMBER)
             except EtcdError as error:
                 detach(error)
         return await self._read_lineage()
@@ -129,8 +127,7 @@ class BackupJobs:
         def pack(data: memoryview, remaining: int) -> list[tuple[memoryview, int]]:
             return [(data, remaining)]
 
-        backups = self._member.maintenance.backups
-        chunks = backups.messages(_CHUNK_BYTES, pack, reject, to_data_disk=True)
+        chunks = self._store.stream_backup(_CHUNK_BYTES, pack, reject)
         is_first = True
         async with contextlib.aclosing(cast("AsyncGenerator[tuple[memoryview, int]]", chunks)) as c:
             async for data, remaining in c:
@@ -151,7 +148,7 @@ class BackupJobs:
         request = {
             "operation": operation,
             "settings": asdict(self._settings),
-            "cluster_id": self._member.cluster.id,
+            "cluster_id": self._member.cluster_id,
             **arguments,
         }
         ours, theirs = socket.socketpair()

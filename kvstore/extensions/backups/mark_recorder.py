@@ -13,9 +13,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
+from kvstore.api.member import MemberApi
+from kvstore.api.store import StoreApi
 from kvstore.errors import Code, EtcdError
 from kvstore.store.backup.time_marks import MARK, MAX_GAP_MS, TimeMark, unpack_marks
-from kvstore.store.member.member import Member
 
 _LOG = logging.getLogger(__name__)
 
@@ -31,7 +32,8 @@ _RPC: Final = "time_marks"
 class MarkRecorder:
     """A member's time marks, in order of revision."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, store: StoreApi, member: MemberApi) -> None:
+        self._store = store
         self._member = member
         self._data = bytearray()
         self._offset_ms = 0.0
@@ -59,10 +61,8 @@ class MarkRecorder:
         if self._offset_ms > before_ms + MAX_GAP_MS:
             # Extending the last mark would claim that nothing changed in the time that was skipped.
             del self._data[-MARK.size :]
-        self._merge(TimeMark(self._member.revision, applied_ms, min(complete_ms, applied_ms)))
-        obsolete = max(
-            self._position(self._member.machine.compact_revision), len(self) - _MAX_MARKS
-        )
+        self._merge(TimeMark(self._store.revision, applied_ms, min(complete_ms, applied_ms)))
+        obsolete = max(self._position(self._store.compact_revision), len(self) - _MAX_MARKS)
         del self._data[: obsolete * MARK.size]
 
     def _discard_after(self, now_ms: int) -> None:
@@ -91,7 +91,7 @@ class MarkRecorder:
         while True:
             started_ms = self.now_ms()
             with suppress(EtcdError):
-                await self._member.linearize()
+                await self._store.linearize()
                 self.record(started_ms)
                 latest = self[-1]
                 if abs(self.now_ms() - previous.complete_ms) > MAX_GAP_MS:
@@ -100,15 +100,13 @@ class MarkRecorder:
             await asyncio.sleep(_INTERVAL_S)
 
     async def _fill_gap(self, first: int, last: int) -> None:
-        members = self._member.machine.members
-        voters = [
-            each for each in self._member.cluster.remote_members if not members[each].is_learner
-        ]
+        members = self._member.members
+        voters = [each for each in self._member.peers if not members[each].is_learner]
         await asyncio.gather(*(self._copy_from(peer, first, last) for peer in voters))
 
     async def _copy_from(self, peer: int, first: int, last: int) -> None:
         """Adds a peer's marks for a range of revisions. The peer may not record any."""
-        call = self._member.peer_rpc.call
+        call = self._member.call_peer
         try:
             while marks := unpack_marks(await call(peer, _RPC, [first, last], _CALL_TIMEOUT_S)):
                 now_ms = self.now_ms()
@@ -130,10 +128,10 @@ class MarkRecorder:
 
 
 @asynccontextmanager
-async def recording_marks(member: Member) -> AsyncIterator[None]:
+async def recording_marks(store: StoreApi, member: MemberApi) -> AsyncIterator[None]:
     """Records time marks and adds them to the member's backups."""
-    recorder = MarkRecorder(member)
-    member.cluster.register_rpc(_RPC, recorder.serve)
-    member.maintenance.backups.include_time_marks(recorder)
-    async with member.supervisor.running("time marks", recorder.run):
+    recorder = MarkRecorder(store, member)
+    member.serve_peers(_RPC, recorder.serve)
+    store.include_time_marks(recorder)
+    async with member.running("time marks", recorder.run):
         yield

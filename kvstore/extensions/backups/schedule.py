@@ -12,6 +12,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, fields
 from typing import Any, Final
 
+STATUS_METHOD: Final = "backup_status"
+"""The peer RPC that returns a `MemberStatus`. Only members with a destination serve it."""
+
 _MIN_TAKEOVER_S: Final = 10.0
 _FIELD_TYPES: Final[Mapping[object, type | tuple[type, ...]]] = {
     "str": str,

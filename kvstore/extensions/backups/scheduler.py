@@ -12,11 +12,16 @@ from typing import Any, Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.api.member import MemberApi
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.backups.job import BackupJobs, JobError
-from kvstore.extensions.backups.schedule import GoodBackup, MemberStatus, newest, next_member
-from kvstore.store.member.member import Member
-from kvstore.store.member.peer_rpc import BACKUP_STATUS
+from kvstore.extensions.backups.schedule import (
+    STATUS_METHOD,
+    GoodBackup,
+    MemberStatus,
+    newest,
+    next_member,
+)
 
 _LOG = logging.getLogger(__name__)
 
@@ -30,7 +35,7 @@ _ERROR_INTERVALS: Final = 3
 class Scheduler(Collector):
     """Polls the other members, and takes a backup when it is this member's turn."""
 
-    def __init__(self, member: Member, jobs: BackupJobs, interval_s: float) -> None:
+    def __init__(self, member: MemberApi, jobs: BackupJobs, interval_s: float) -> None:
         self._member = member
         self._jobs = jobs
         self._interval_s = interval_s
@@ -47,8 +52,8 @@ class Scheduler(Collector):
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Runs the schedule. On exit, abandons a backup in progress."""
-        self._member.cluster.register_rpc(BACKUP_STATUS, self._report)
-        async with self._member.supervisor.running("backup schedule", self._run):
+        self._member.serve_peers(STATUS_METHOD, self._report)
+        async with self._member.running("backup schedule", self._run):
             yield
 
     def collect(self) -> Iterator[Metric]:
@@ -70,9 +75,7 @@ class Scheduler(Collector):
         member, now = self._member, self._member.clock()
         return MemberStatus(
             self._interval_s,
-            is_ready=bool(member.leader_id)
-            and not member.maintenance.disk.fenced
-            and now >= self._retry_at,
+            is_ready=bool(member.leader_id) and member.is_available and now >= self._retry_at,
             is_leader=member.is_leader,
             is_busy=self._busy_since is not None,
             busy_s=0.0 if self._busy_since is None else now - self._busy_since,
@@ -101,21 +104,21 @@ class Scheduler(Collector):
                 else:
                     await asyncio.wait([job], timeout=delay_s)
                 statuses = await self._poll()
-                own = statuses[self._member.member_id] = self.status()
-                if job.done() and next_member(statuses, own.last) == self._member.member_id:
+                own = statuses[self._member.id] = self.status()
+                if job.done() and next_member(statuses, own.last) == self._member.id:
                     self._busy_since = self._member.clock()
                     job = tasks.create_task(self._back_up())
 
     async def _poll(self) -> dict[int, MemberStatus]:
         """Returns the status of the other members that take part, and learns of their backups."""
-        peers = self._member.cluster.connected_members
+        peers = self._member.connected_peers
         statuses = await asyncio.gather(*map(self._fetch, peers))
         return {peer: each for peer, each in zip(peers, statuses, strict=True) if each is not None}
 
     async def _fetch(self, peer: int) -> MemberStatus | None:
         sent_at = self._member.clock()
         # A member without a destination does not have the method.
-        response = await self._member.peer_rpc.try_call(peer, BACKUP_STATUS, None, _PEER_TIMEOUT_S)
+        response = await self._member.try_call_peer(peer, STATUS_METHOD, None, _PEER_TIMEOUT_S)
         status = MemberStatus.decode(response)
         if status is not None and status.last is not None:
             self._learn(status.last, sent_at)
@@ -141,7 +144,7 @@ class Scheduler(Collector):
         with self._attempt("scheduled backup failed"):
             name, revision = await self._jobs.save()
             duration_s = member.clock() - began_at
-            self._learn(GoodBackup(name, revision, 0.0, duration_s, member.member_id), began_at)
+            self._learn(GoodBackup(name, revision, 0.0, duration_s, member.id), began_at)
             self._last_error = ""
             _LOG.info(
                 "scheduled backup saved",

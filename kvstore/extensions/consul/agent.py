@@ -15,6 +15,7 @@ from hashlib import sha256
 from http import HTTPStatus
 from typing import Any, Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.parsing.go_values import BadValueError, parse_bool
 from kvstore.extensions.consul.acl.access import (
     Authorizer,
@@ -57,7 +58,6 @@ from kvstore.extensions.consul.http.response import (
 from kvstore.extensions.consul.http.row_filter import filter_of
 from kvstore.extensions.consul.model.services import instance_of, service_name_of
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.response import NO_HEADERS
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.frontends.http.wait import Wait
@@ -111,7 +111,7 @@ def check_meta(meta: dict[str, str], owner: str) -> None:
 class AgentWrites:
     """Write endpoints of `/v1/agent/`."""
 
-    def __init__(self, context: ServerContext, registrar: Registrar) -> None:
+    def __init__(self, context: Unconverted, registrar: Registrar) -> None:
         self._context = context
         self._registrar = registrar
         self.routes: Mapping[tuple[str, str], Handler] = {
@@ -265,7 +265,7 @@ _CODES: Final[Mapping[str, int]] = {
 class AgentReads:
     """Read endpoints of `/v1/agent/`."""
 
-    def __init__(self, context: ServerContext, reader: ServiceReader) -> None:
+    def __init__(self, context: Unconverted, reader: ServiceReader) -> None:
         self._context = context
         self._view = reader.view
         self._reader = reader

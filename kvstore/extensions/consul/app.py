@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from kvstore.api.context import ExtensionContext
+from kvstore.api.unconverted import Unconverted
 from kvstore.extensions.consul.acl.endpoints import AclEndpoints
 from kvstore.extensions.consul.agent import AgentReads, AgentWrites
 from kvstore.extensions.consul.autopilot import AutopilotEndpoints
@@ -29,11 +31,11 @@ from kvstore.extensions.consul.snapshot.endpoints import SnapshotEndpoints
 from kvstore.extensions.consul.storage import Leases
 from kvstore.extensions.consul.txn import TxnEndpoint
 from kvstore.frontends.http.application import Application
-from kvstore.frontends.http.context import ServerContext
 
 
-def make_app(context: ServerContext) -> Application:
+def make_app(new_context: ExtensionContext) -> Application:
     """Creates the application for the Consul listeners."""
+    context = Unconverted(new_context)
     member = context.member
     view = ConsulView(member, context.registry.catalog)
     registrar = Registrar(context, view)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.timestamps import rfc3339
 from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog.nodes import node_id
@@ -14,7 +15,6 @@ from kvstore.extensions.consul.cluster import CONSUL_VERSION, Server, servers_of
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.frontends.grpc.raft_position import fetch_position
-from kvstore.frontends.http.context import ServerContext
 from kvstore.store.member.results import RaftPosition
 from kvstore.store.statemachine.auth.acl import Access
 
@@ -26,7 +26,7 @@ _UNKNOWN: Final = RaftPosition(0, 0, 0, 0, 0, 0)
 class AutopilotEndpoints:
     """Reports the health of the cluster's members."""
 
-    def __init__(self, context: ServerContext) -> None:
+    def __init__(self, context: Unconverted) -> None:
         self._context = context
         self._member = context.member
         self._since: dict[int, tuple[bool, int]] = {}

@@ -12,13 +12,13 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from kvstore import __version__
+from kvstore.api.unconverted import Unconverted
 from kvstore.extensions.consul.acl.access import Authorizer, is_visible
 from kvstore.extensions.consul.catalog.nodes import node_id
 from kvstore.extensions.consul.http.consistency import confirm_read
 from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.store.statemachine.auth.acl import Access
 
 CONSUL_VERSION: Final = "1.22.0"
@@ -52,7 +52,7 @@ class Server(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-async def servers_of(context: ServerContext) -> list[Server]:
+async def servers_of(context: Unconverted) -> list[Server]:
     """Returns the cluster members."""
     member = context.member
     alive = {member.member_id, *member.cluster.connected_members}
@@ -69,7 +69,7 @@ async def servers_of(context: ServerContext) -> list[Server]:
 class ClusterEndpoints:
     """Status, membership and operator endpoints."""
 
-    def __init__(self, context: ServerContext) -> None:
+    def __init__(self, context: Unconverted) -> None:
         self._context = context
         self._member = context.member
         self.routes = {

@@ -6,8 +6,10 @@ import re
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.api.context import Component, ExtensionContext
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.async_import import load
 from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.consul.federation.credentials import UnusableFileError
@@ -22,13 +24,14 @@ from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.pb import consul_pb2 as pb
 from kvstore.registry.authorization import PRINCIPAL
-from kvstore.server.component import Component, ComponentContext
 from kvstore.server.exits import usage_errors
-from kvstore.server.http import serving_api
 from kvstore.server.settings import Settings, UsageError, parse_setting, reject_if
 from kvstore.server.urls import check_advertised
-from kvstore.store.member.maintenance.cleanup import cleaning_up, earliest_clock_ms
+from kvstore.store.member.maintenance.cleanup import earliest_clock_ms
 from kvstore.store.member.member import Member
+
+if TYPE_CHECKING:
+    from kvstore.frontends.http.application import Application
 
 _RESERVED_PREFIX: Final = "/kvstore/"
 """The key prefix reserved for the cluster's internal data."""
@@ -38,47 +41,55 @@ _TOKENS: Final = "remote-datacenter-token-file"
 _FAILOVER: Final = "failover-datacenters"
 
 
-def configure_consul(settings: Settings, notes: list[str]) -> Component:
+def configure_api(settings: Settings, notes: list[str]) -> Component:
     """Validates the flags and the files that they name. Raises UsageError."""
     consul = build_consul_settings(settings)
     remotes = build_datacenters(settings, settings.text("datacenter"))
     has_api, has_dns = bool(settings.list("listen-consul")), bool(settings.list("listen-dns"))
     notes += unused_flag_warnings(remotes, consul=has_api, dns=has_dns)
     datacenters = None if remotes is None else open_datacenters(remotes)
-    return partial(_running, consul, settings.text("datacenter"), datacenters)
+    return partial(_running, consul, has_api, settings.text("datacenter"), datacenters)
 
 
 @asynccontextmanager
 async def _running(
     consul: ConsulSettings,
+    has_api: bool,
     datacenter: str,
     datacenters: Datacenters | None,
-    context: ComponentContext,
+    context: ExtensionContext,
 ) -> AsyncIterator[None]:
-    context.api.parts.add(consul)
-    imports = ConsulService(context.member, context.api.interceptors)
+    context.member.share(consul)
+    old = Unconverted(context)
+    imports = ConsulService(old.member, old.api.interceptors)
     imports.datacenter = datacenter
-    imports.register(context.api.table)
-    if context.sockets["listen-consul"]:
-        api = serving_api(context, "consul", "kvstore.extensions.consul.app")
-        context.while_serving.append(api)
+    imports.register(old.api.table)
+    if has_api:
+        context.serve.http_api("consul", partial(_open_application, context))
 
     async def cleanup() -> None:
-        await delete_expired_tokens(context.member, datacenter)
-        await delete_orphaned_notes(context.member, consul.kv_prefix)
+        await delete_expired_tokens(old.member, datacenter)
+        await delete_orphaned_notes(old.member, consul.kv_prefix)
 
     async with (
-        cleaning_up(context.member, "consul cleanup", cleanup),
+        context.member.cleaning_up("consul cleanup", cleanup),
         AsyncExitStack() as connections,
     ):
         if datacenters is not None:
             connections.push_async_callback(datacenters.close)
             # They close before the API does, which would otherwise wait for forwarded requests.
-            context.while_serving.append(connections)
+            context.serve.while_serving(connections)
             with usage_errors(UnusableFileError):
                 await datacenters.open()
-            context.metrics.registry.register(context.api.parts.add(datacenters))
+            context.member.metrics.register(context.member.share(datacenters))
         yield
+
+
+async def _open_application(context: ExtensionContext) -> Application:
+    await load("kvstore.extensions.consul.app")
+    from kvstore.extensions.consul.app import make_app
+
+    return make_app(context)
 
 
 async def delete_expired_tokens(member: Member, datacenter: str) -> None:

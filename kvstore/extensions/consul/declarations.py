@@ -1,17 +1,24 @@
-"""Consul's tables, check expiry and audit rules, which members load even if the API is off."""
+"""What members load even if Consul's API is off: tables, DNS names, check expiry, audit rules."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.async_import import load
 from kvstore.base.audit_events import CHANGE, AuditRule, AuditRules, listed
+from kvstore.extensions.consul.flags import CONSUL_FLAGS
 from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_of_key
 from kvstore.registry.catalog_tables import TableSpec
 
 if TYPE_CHECKING:
-    from kvstore.server.component import ComponentContext
+    from kvstore.api.context import Component, ExtensionContext
+    from kvstore.api.dns_names import DnsNames
+    from kvstore.server.settings import Settings
 
 TABLES: Final = (
     TableSpec(CONSUL_CATALOG_PREFIX),  # node records and the keys of TTL checks
@@ -20,30 +27,54 @@ TABLES: Final = (
 """DNS serves node records on every member."""
 
 
-# ---- check expiry -------------------------------------------------------------------------------
+# ---- the component ------------------------------------------------------------------------------
 
 
-def expire_checks(context: ComponentContext) -> None:
-    """Lets a member without the API expire checks too, because those that serve it may be down."""
-    catalog, has_keys = context.registry.catalog, asyncio.Event()
+def configure_consul(settings: Settings, notes: list[str]) -> Component:
+    """Returns the component, which every member runs. Raises UsageError."""
+    configured: Component | None = None
+    if any(flag.name in settings.explicit for flag in CONSUL_FLAGS):
+        from kvstore.extensions.consul.component import configure_api
 
-    async def run() -> None:
-        """Loads the code only once the cluster has a node or a TTL check."""
-        indexer = catalog.follow_table(
-            "consul preload", CONSUL_CATALOG_PREFIX, lambda _changes: has_keys.set()
-        )
-        indexer.start()
-        try:
-            await has_keys.wait()
-        finally:
-            indexer.stop()
-        await load("kvstore.extensions.consul.checks.expiry")
-        from kvstore.extensions.consul.checks.expiry import run_without_api
+        configured = configure_api(settings, notes)
 
-        await run_without_api(context.http_context())
+    def component(context: ExtensionContext) -> AbstractAsyncContextManager[None] | None:
+        context.serve.dns_names(partial(_serving_names, context))
+        if not settings.list("listen-consul"):
+            expire_checks = partial(_expire_checks, context)
+            context.serve.while_serving(context.member.running("consul checks", expire_checks))
+        return None if configured is None else configured(context)
 
-    if not context.sockets["listen-consul"]:
-        context.while_serving.append(context.member.supervisor.running("consul checks", run))
+    return component
+
+
+@asynccontextmanager
+async def _serving_names(context: ExtensionContext, names: DnsNames) -> AsyncIterator[None]:
+    await load("kvstore.extensions.consul.dns")
+    from kvstore.extensions.consul.dns import serving_names
+
+    async with serving_names(names, context):
+        yield
+
+
+async def _expire_checks(context: ExtensionContext) -> None:
+    """Lets a member without the API expire checks too, because those that serve it may be down.
+
+    Loads the code only once the cluster has a node or a TTL check.
+    """
+    has_keys = asyncio.Event()
+    indexer = context.registry.follow_table(
+        "consul preload", CONSUL_CATALOG_PREFIX, lambda _changes: has_keys.set()
+    )
+    indexer.start()
+    try:
+        await has_keys.wait()
+    finally:
+        indexer.stop()
+    await load("kvstore.extensions.consul.checks.expiry")
+    from kvstore.extensions.consul.checks.expiry import run_without_api
+
+    await run_without_api(Unconverted(context))
 
 
 # ---- audit rules --------------------------------------------------------------------------------

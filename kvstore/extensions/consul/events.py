@@ -16,6 +16,7 @@ from random import getrandbits
 from typing import Any, Final
 from uuid import UUID
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer, is_record_visible
 from kvstore.extensions.consul.catalog.lookups import serialize
@@ -27,7 +28,6 @@ from kvstore.extensions.consul.model.keys import EVENTS, prefix_end
 from kvstore.extensions.consul.storage import Leases, read_listing, read_ranges, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.frontends.http.wait import Wait
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
@@ -39,7 +39,7 @@ _ALL_EVENTS: Final = ((EVENTS, prefix_end(EVENTS)),)
 class EventEndpoints:
     """Endpoints under `/v1/event/`."""
 
-    def __init__(self, context: ServerContext, watches: KeyWatches, leases: Leases) -> None:
+    def __init__(self, context: Unconverted, watches: KeyWatches, leases: Leases) -> None:
         self._member = context.member
         self._authenticator = context.authenticator
         self._authorizer = Authorizer(context)

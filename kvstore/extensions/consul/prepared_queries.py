@@ -16,6 +16,7 @@ from typing import Any, Final
 from urllib.parse import quote
 from uuid import uuid4
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog.lookups import ServiceReader
@@ -50,7 +51,6 @@ from kvstore.extensions.consul.storage import read_ranges, read_values, unchange
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.bodies import parse_body
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.foreign_names import label_of
@@ -69,7 +69,7 @@ _ID_CHARS: Final = 36
 class QueryEndpoints:
     """Endpoints under `/v1/query`."""
 
-    def __init__(self, context: ServerContext, reader: ServiceReader) -> None:
+    def __init__(self, context: Unconverted, reader: ServiceReader) -> None:
         self._context = context
         self._member = context.member
         self._authorizer = Authorizer(context)

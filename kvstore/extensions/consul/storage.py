@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.result_meter import ResultMeter, task_reservation
 from kvstore.errors import LEASE_NOT_FOUND, PROPOSAL_DROPPED, EtcdError
 from kvstore.extensions.consul import limits
@@ -21,7 +22,6 @@ from kvstore.extensions.consul.model.keys import (
 )
 from kvstore.frontends.grpc.validation import check_quota, put_cost
 from kvstore.frontends.http.bodies import BodyTooLargeError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -56,7 +56,7 @@ Ranges = Sequence[tuple[bytes, bytes]]
 """Pairs of key and range end, as in etcd requests."""
 
 
-def kv_prefix(context: ServerContext) -> bytes:
+def kv_prefix(context: Unconverted) -> bytes:
     """Returns the store prefix under which Consul's keys are stored."""
     return (context.parts.get(ConsulSettings) or ConsulSettings()).kv_prefix
 
@@ -97,7 +97,7 @@ async def read_values(
     return revision, [stored_value(each.kvs[0]) if each.kvs else None for each in found]
 
 
-async def keep_note(context: ServerContext, current: KeyValue, txn: TxnRequest) -> None:
+async def keep_note(context: Unconverted, current: KeyValue, txn: TxnRequest) -> None:
     """Adds a key's note to an edit of its value, because a note applies to only one revision."""
     name = current.key.removeprefix(kv_prefix(context))
     if name == current.key or not (current.version and txn.success[0].HasField("request_put")):

@@ -12,6 +12,7 @@ from itertools import starmap
 from operator import itemgetter
 from typing import Any, Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.audit_notes import note_change, note_retry
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.errors import EtcdError
@@ -46,7 +47,6 @@ from kvstore.extensions.consul.kv.operations import (
 from kvstore.extensions.consul.kv.store import KeyStore
 from kvstore.extensions.consul.model.services import instance_of, service_name_of
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.names import ValidationError, instance_key, node_key
@@ -74,7 +74,7 @@ _NAMES: Final = {
 class TxnEndpoint:
     """The `/v1/txn` endpoint."""
 
-    def __init__(self, context: ServerContext, store: KeyStore, view: ConsulView) -> None:
+    def __init__(self, context: Unconverted, store: KeyStore, view: ConsulView) -> None:
         self._context = context
         self._member = context.member
         self._store = store
@@ -298,7 +298,7 @@ class CatalogOperations:
 
     def __init__(
         self,
-        context: ServerContext,
+        context: Unconverted,
         view: ConsulView,
         operations: Sequence[tuple[int, ObjectOperation]],
     ) -> None:

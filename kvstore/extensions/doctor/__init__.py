@@ -1,7 +1,7 @@
 """`kvstore doctor` examines a cluster and suggests remedies.
 
 `collection` gathers `observations`, and pure `checks` evaluate them, including those that other
-extensions declare. Each member describes itself through the Diagnostics RPC in `service`.
+extensions contribute. Each member describes itself through the Diagnostics RPC in `service`.
 """
 
 from kvstore.base.extension import CommandEntry, Extension

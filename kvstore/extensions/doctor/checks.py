@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from kvstore.base.extension import declared
+from kvstore.base.extension import contributed
 from kvstore.cli.go_format import size
 from kvstore.extensions.doctor import availability, exposure, storage
 from kvstore.extensions.doctor.findings import Check, Finding, Findings, not_checked
@@ -60,7 +60,7 @@ _PARTS: Final[Sequence[tuple[str, Check]]] = (
     ("compaction", Check(storage.compaction)),
     ("certificates", Check(exposure.certificates)),
     ("ports", Check(exposure.ports)),
-    *(each for checks in declared("checks") for each in checks.items()),
+    *(each for checks in contributed("doctor.checks") for each in checks.items()),
     ("prefixes", Check(prefixes, cluster_wide=True)),
     ("clients", Check(clients)),
 )

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.api.context import Component, ExtensionContext
 from kvstore.base.extension import installed, prefix_flags
 from kvstore.extensions.doctor.redaction import without_credentials
 from kvstore.extensions.doctor.service import DiagnosticsService
-from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings
 
 _PUBLIC_TEXT: Final = frozenset(
@@ -42,11 +42,7 @@ def redacted_flags(settings: Settings) -> dict[str, str]:
 def configure(settings: Settings, _notes: list[str]) -> Component:
     """Returns the component, which is always enabled."""
 
-    def component(context: ComponentContext) -> None:
-        api = context.api
-        service = api.parts.add(DiagnosticsService(context.member, api.interceptors, api.table))
-        service.flags = redacted_flags(settings)
-        service.register(api.table)
-        api.table.waiting.add(f"{service.path}Report")
+    def component(context: ExtensionContext) -> None:
+        context.serve.rpcs(DiagnosticsService(context, redacted_flags(settings)))
 
     return component

@@ -5,20 +5,19 @@ from __future__ import annotations
 import asyncio
 import platform
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
+from kvstore.api.context import ExtensionContext
 from kvstore.base.audit_events import AuditRules, service_rules
+from kvstore.base.extension import contributed
 from kvstore.base.versions import build, build_id
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.doctor.prefix_sizes import PrefixSizes
-from kvstore.frontends.grpc.call import Call, MethodTable
-from kvstore.frontends.grpc.interceptors import Interceptors
-from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.frontends.grpc.call import Call
+from kvstore.frontends.grpc.service import RpcService, rpc
 from kvstore.pb import diagnostics_pb2 as pb
-from kvstore.store.member.member import Member
-from kvstore.store.member.peer_rpc import BACKUP_STATUS
 from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
 
 AUDIT_RULES: Final = AuditRules(service_rules("kvstore.diagnostics.v1.Diagnostics", "Report"))
@@ -26,18 +25,19 @@ _DURATION_MAX_MS: Final = 60_000
 _LISTED: Final = 10
 
 
-class DiagnosticsService(GrpcService):
+class DiagnosticsService(RpcService):
     """Implements kvstore.diagnostics.v1.Diagnostics."""
 
     path = "/kvstore.diagnostics.v1.Diagnostics/"
+    waiting = ("Report",)
 
-    def __init__(self, member: Member, interceptors: Interceptors, table: MethodTable) -> None:
-        super().__init__(member, interceptors)
-        self._table = table
-        self.flags: Mapping[str, str] = {}
-        """The redacted server flags."""
-        self.check_backup: Callable[[float], Awaitable[dict[str, Any]]] | None = None
-        """Returns the fields of a `BackupCheck`. Set if backups are scheduled."""
+    def __init__(self, context: ExtensionContext, flags: Mapping[str, str]) -> None:
+        """`flags` are the server's, without secrets."""
+        self._store = context.store
+        self._access = context.access
+        self._serve = context.serve
+        self._member = context.member
+        self._flags = flags
 
     @rpc("Report", learner=True)
     async def report(self, request: pb.ReportRequest, call: Call) -> pb.ReportResponse:
@@ -54,38 +54,28 @@ class DiagnosticsService(GrpcService):
             version=build_id(),
             build=build(),
             platform=f"Python {platform.python_version()} {platform.system()} {platform.machine()}",
-            auth_enabled=self._interceptors.authenticator.auth.enabled,
-            flags=self.flags,
+            auth_enabled=self._access.enabled,
+            flags=self._flags,
         )
         if request.sample_ms:
             await self._sample_clients(request.sample_ms / 1000, response)
         if request.metrics:
             from prometheus_client import generate_latest
 
-            response.metrics = generate_latest(self._member.status.metrics.registry).decode()
-            # The method is registered only if backups are scheduled.
-            with suppress(EtcdError):
-                status = await self._member.peer_rpc.call(
-                    self._member.member_id, BACKUP_STATUS, None, 1.0
-                )
-                last = status.get("last") if isinstance(status, dict) else None
-                response.has_backup = bool(last)
-                response.backup_revision = last["revision"] if last else 0
-        if request.backup_ms and self.check_backup is not None:
-            response.backup.CopyFrom(
-                pb.BackupCheck(**await self.check_backup(request.backup_ms / 1000))
-            )
+            response.metrics = generate_latest(self._member.metrics).decode()
+        for add_to_report in contributed("doctor.member_report"):
+            await add_to_report(self._member, request, response)
         if request.scan_ms:
             await self._scan_prefixes(request.scan_ms / 1000, response)
         # The member may have caught up meanwhile, perhaps with the cluster's first user.
-        self._member.users.permit_admin(self._interceptors.principal_of(call))
+        self._access.permit_admin(call)
         return response
 
     async def _sample_clients(self, seconds: float, response: pb.ReportResponse) -> None:
-        before = self._traffic()
+        before = self._serve.rpc_traffic()
         await asyncio.sleep(seconds)
         connections, requests, frames = Counter[str](), Counter[str](), Counter[str]()
-        for connection, (peer, started, sent) in self._traffic().items():
+        for connection, (peer, started, sent) in self._serve.rpc_traffic().items():
             _, started_before, sent_before = before.get(connection, (peer, 0, 0))
             host = peer.partition(":")[2].rpartition(":")[0] or "unix socket"
             connections[host] += 1
@@ -99,12 +89,9 @@ class DiagnosticsService(GrpcService):
                 frames_sent=frames[host],
             )
 
-    def _traffic(self) -> dict[object, tuple[str, int, int]]:
-        return {key: each for read in self._table.traffic for key, each in read().items()}
-
     async def _scan_prefixes(self, seconds: float, response: pb.ReportResponse) -> None:
         sizes, space = PrefixSizes(), response.space
-        space.service_history_bytes = await self._member.kv.read_async(
+        space.service_history_bytes = await self._store.read_async(
             lambda view: view.journal_bytes(), linearizable=False
         )
         with suppress(TimeoutError):
@@ -117,7 +104,7 @@ class DiagnosticsService(GrpcService):
         for prefix, keys, live, history in sizes.largest(_LISTED):
             response.prefixes.add(prefix=prefix, keys=keys, size_bytes=live, history_bytes=history)
         # Keys do not record who wrote them, so name the users that may.
-        auth = self._member.users.state
+        auth = self._access.state
         for name in sorted(auth.users) if auth.enabled else ():
             permissions = auth.permissions(Principal(AuthMethod.CERTIFICATE, name))
             for each in response.prefixes:
@@ -143,7 +130,7 @@ class DiagnosticsService(GrpcService):
     async def _key_sizes(
         self, position: bytes, is_history: bool
     ) -> tuple[list[tuple[bytes, int]], bytes | None]:
-        return await self._member.kv.read_async(
+        return await self._store.read_async(
             lambda view: view.history_sizes(position) if is_history else view.key_sizes(position),
             linearizable=False,
         )

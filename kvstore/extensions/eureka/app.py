@@ -13,6 +13,8 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import unquote
 
+from kvstore.api.authenticated_api import AuthenticatedApi, Route
+from kvstore.api.context import ExtensionContext
 from kvstore.base.timestamps import rfc3339
 from kvstore.errors import EtcdError
 from kvstore.extensions.eureka.lists import ListCache
@@ -24,9 +26,7 @@ from kvstore.extensions.eureka.response import RawBodyError, error_response, to_
 from kvstore.extensions.eureka.status_page import StatusPage
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.application import Application
-from kvstore.frontends.http.authenticated_api import AuthenticatedApi, Route
 from kvstore.frontends.http.bodies import BodyTooLargeError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response
 from kvstore.model.names import ValidationError
@@ -38,15 +38,15 @@ Routes = Mapping[tuple[str, ...], Mapping[str, Handler]]
 _ANY: Final = "*"
 
 
-def make_app(context: ServerContext) -> Application:
+def make_app(context: ExtensionContext) -> Application:
     """Creates the application for the Eureka listeners."""
-    catalog, clock = context.registry.catalog, context.member.clock
-    tracker = ChangeTracker(catalog, clock)
-    lists = ListCache(catalog, tracker, clock)
+    registry, clock = context.registry, context.member.clock
+    tracker = ChangeTracker(registry, clock)
+    lists = ListCache(registry, tracker, clock)
 
     @asynccontextmanager
     async def lifespan() -> AsyncIterator[None]:
-        async with context.member.supervisor.running("eureka lists", lists.begin):
+        async with context.member.running("eureka lists", lists.begin):
             yield
         tracker.close()
 
@@ -56,11 +56,11 @@ def make_app(context: ServerContext) -> Application:
 class _Router(AuthenticatedApi):
     """Dispatches requests to handlers."""
 
-    def __init__(self, context: ServerContext, lists: ListCache) -> None:
+    def __init__(self, context: ExtensionContext, lists: ListCache) -> None:
         super().__init__(context)
         self._clock = context.member.wall_ms
         self._page = {"GET": StatusPage(context, lists).show}
-        read = ReadEndpoints(context.registry.catalog, lists)
+        read = ReadEndpoints(context.registry, lists)
         write = WriteEndpoints(context)
         self._routes: Routes = {
             ("apps",): {"GET": read.applications},

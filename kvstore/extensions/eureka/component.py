@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Final
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
+from kvstore.api.context import Component, ExtensionContext
+from kvstore.base.async_import import load
 from kvstore.base.audit_events import INSTANCE_FIELDS, AuditRules
-from kvstore.server.component import Component, ComponentContext
-from kvstore.server.http import serving_api
 from kvstore.server.settings import Settings
+
+if TYPE_CHECKING:
+    from kvstore.frontends.http.application import Application
 
 AUDIT_RULES: Final = AuditRules(
     routes={
@@ -21,9 +25,15 @@ AUDIT_RULES: Final = AuditRules(
 
 def configure_eureka(settings: Settings, _notes: list[str]) -> Component | None:
     """Returns the component, or None without a listener."""
+    return _component if settings.list("listen-eureka") else None
 
-    def component(context: ComponentContext) -> None:
-        api = serving_api(context, "eureka", "kvstore.extensions.eureka.app")
-        context.while_serving.append(api)
 
-    return component if settings.list("listen-eureka") else None
+def _component(context: ExtensionContext) -> None:
+    context.serve.http_api("eureka", partial(_open_application, context))
+
+
+async def _open_application(context: ExtensionContext) -> Application:
+    await load("kvstore.extensions.eureka.app")
+    from kvstore.extensions.eureka.app import make_app
+
+    return make_app(context)

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from time import perf_counter, thread_time
 from typing import Final, NamedTuple
 
+from kvstore.api.registry import RegistryApi
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.extensions.eureka.formats import OutputFormat
 from kvstore.extensions.eureka.model import hash_code, service_of
@@ -27,7 +28,6 @@ from kvstore.frontends.http.api_base import gzip_body
 from kvstore.frontends.http.time_slicing import TimeSlice, time_sliced
 from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
 from kvstore.registry.authorization import may_read
-from kvstore.registry.catalog import Catalog
 from kvstore.registry.response_cache import CacheSection
 from kvstore.store.statemachine.auth.permissions import UserPermissions
 
@@ -77,9 +77,9 @@ class ListCache:
     """Builds one member's lists, and caches them."""
 
     def __init__(
-        self, catalog: Catalog, tracker: ChangeTracker, clock: Callable[[], float]
+        self, registry: RegistryApi, tracker: ChangeTracker, clock: Callable[[], float]
     ) -> None:
-        self._catalog = catalog
+        self._registry = registry
         self._tracker = tracker
         self._clock = clock
         self._throttle = Throttle()
@@ -87,8 +87,8 @@ class ListCache:
         self._state = EMPTY
         self._counts: dict[UserPermissions | None, Counter[str]] = {}
         """The snapshot's instances that each user may read, counted by status."""
-        self._responses = catalog.responses
-        self._cache: CacheSection[Body] = catalog.responses.section("eureka")
+        self._responses = registry.responses
+        self._cache: CacheSection[Body] = registry.responses.section("eureka")
         self._oversized: BoundedCache[tuple[str, ListVariant], Body] = BoundedCache(
             CACHED_LISTS_MAX
         )
@@ -97,15 +97,15 @@ class ListCache:
 
     async def begin(self) -> None:
         """Takes the initial snapshot at startup, so that later changes can be served as deltas."""
-        await self._catalog.wait_ready()
+        await self._registry.wait_ready()
         await self.newest()
 
     async def newest(self) -> RegistrySnapshot:
         """Returns the current snapshot. Raises TimeoutError if the catalog does not load in
         time."""
-        if not self._catalog.ready:
+        if not self._registry.ready:
             async with asyncio.timeout(READY_WAIT_S):
-                await self._catalog.wait_ready()
+                await self._registry.wait_ready()
         change_count = self._tracker.change_count
         if not self._is_as_of(change_count):
             async with self._lock:
@@ -211,9 +211,9 @@ class ListCache:
         The result stays cached while other services change, so it then needs no new snapshot.
         """
         service = ServiceName(DEFAULT_NAMESPACE, service_of(name))
-        if not self._catalog.ready:
+        if not self._registry.ready:
             await self.newest()
-        if service not in self._catalog.services or not may_read(variant.permissions, service):
+        if service not in self._registry.services or not may_read(variant.permissions, service):
             return None
 
         async def build() -> tuple[Body, int]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from http import HTTPStatus
 
+from kvstore.api.registry import RegistryApi
 from kvstore.extensions.eureka.lists import ListBody, ListCache
 from kvstore.extensions.eureka.registry_view import ListedInstance
 from kvstore.extensions.eureka.request import EurekaRequest, instance_name
@@ -14,7 +15,6 @@ from kvstore.frontends.http.response import Dependencies, Response
 from kvstore.model.fields import DEFAULT_NAMESPACE
 from kvstore.model.foreign_names import id_of
 from kvstore.registry.authorization import may_read
-from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_entries import CatalogEntry
 from kvstore.registry.response_cache import ANY_SERVICE, CacheSection
 from kvstore.registry.selection import HEALTHY
@@ -23,10 +23,10 @@ from kvstore.registry.selection import HEALTHY
 class ReadEndpoints:
     """Handlers of the read endpoints."""
 
-    def __init__(self, catalog: Catalog, lists: ListCache) -> None:
-        self._catalog = catalog
+    def __init__(self, registry: RegistryApi, lists: ListCache) -> None:
+        self._registry = registry
         self._lists = lists
-        self._cache: CacheSection[bytes] = catalog.responses.section("eureka")
+        self._cache: CacheSection[bytes] = registry.responses.section("eureka")
 
     async def applications(self, req: EurekaRequest, *, is_delta: bool = False) -> Response:
         """GET apps and apps/delta"""
@@ -42,12 +42,12 @@ class ReadEndpoints:
     async def instance(self, req: EurekaRequest, app: str, id_: str) -> Response:
         """GET apps/APP/ID"""
         name = instance_name(app, id_)
-        return await self._one(req, self._catalog.entry(name), id_, name.of)
+        return await self._one(req, self._registry.entry(name), id_, name.of)
 
     async def instance_by_id(self, req: EurekaRequest, id_: str) -> Response:
         """GET instances/ID"""
         instance_id = id_of(id_)
-        for of, service in self._catalog.services.items():
+        for of, service in self._registry.services.items():
             entry = service.entries.get(instance_id) if of.namespace == DEFAULT_NAMESPACE else None
             if entry is not None and entry.instance is not None and may_read(req.permissions, of):
                 return await self._one(req, entry, id_, ANY_SERVICE)
@@ -71,7 +71,7 @@ class ReadEndpoints:
 
     def _listed(self, entry: CatalogEntry) -> ListedInstance:
         """Returns an instance as lists show it. Reads its service only if it may be on standby."""
-        instance, service = entry.valid_instance, self._catalog.services[entry.name.of]
+        instance, service = entry.valid_instance, self._registry.services[entry.name.of]
         others = service.instances() if instance.stale or not instance.weight else ()
         return ListedInstance(entry, HEALTHY.standby_rule(others))
 

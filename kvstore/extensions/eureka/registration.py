@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from http import HTTPStatus
 
+from kvstore.api.context import ExtensionContext
 from kvstore.base.audit_notes import note_kind
 from kvstore.extensions.eureka.model import (
     app_of,
@@ -15,23 +16,22 @@ from kvstore.extensions.eureka.model import (
 from kvstore.extensions.eureka.request import EurekaRequest, instance_name
 from kvstore.extensions.eureka.response import NO_CONTENT, RawBodyError, empty, respond
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.response import Response
 from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.fields import InstanceName, Status
 from kvstore.model.instances import Instance, Reason, check
 from kvstore.model.names import instance_key
-from kvstore.registry.authorization import PRINCIPAL, note_instance, permit_key
+from kvstore.registry.authorization import note_instance
 from kvstore.registry.lifecycle import after_override, after_report
 
 
 class WriteEndpoints:
     """Handlers of the write endpoints."""
 
-    def __init__(self, context: ServerContext) -> None:
-        self._member = context.member
+    def __init__(self, context: ExtensionContext) -> None:
+        self._store = context.store
         self._registry = context.registry
-        self._authenticator = context.authenticator
+        self._access = context.access
 
     async def register(self, req: EurekaRequest, app: str) -> Response:
         """POST apps/APP"""
@@ -45,19 +45,17 @@ class WriteEndpoints:
         name = requested.name
 
         async def attempt() -> None:
-            revision = self._registry.catalog.revision_of(name)
-            is_outdated = _is_outdated(requested, self._stored(name))
-            if is_outdated and await self._heartbeat(name, await self._authorize(name)):
-                return
+            revision = self._registry.revision_of(name)
+            if _is_outdated(requested, self._stored(name)):
+                permitted = await self._authorize(name)
+                if await self._registry.heartbeat(name, permitted=permitted):
+                    return
             await self._registry.register(
                 requested, portless=True, caught_up=True, only_at=revision
             )
 
         revives = requested.reported is Status.UP
-        with self._registry.keeping_alive((), (name,), PRINCIPAL.get(), revives):
-            await self._registry.catch_up()
-            permit_key(self._member, instance_key(name))
-            await self._registry.writes.run((instance_key(name),), attempt)
+        await self._registry.change_instance(name, attempt, revives=revives)
         return empty(NO_CONTENT)
 
     async def renew(self, req: EurekaRequest, app: str, id_: str) -> Response:
@@ -85,18 +83,17 @@ class WriteEndpoints:
                 and client_dirty_ms < dirty_ms(instance)
             ):
                 return _conflict(req, instance)
-        return empty(
-            HTTPStatus.OK if await self._heartbeat(name, permitted) else HTTPStatus.NOT_FOUND
-        )
+        is_renewed = await self._registry.heartbeat(name, permitted=permitted)
+        return empty(HTTPStatus.OK if is_renewed else HTTPStatus.NOT_FOUND)
 
     async def _catch_up(self, name: InstanceName) -> None:
         """Waits for every committed change. The client sends no heartbeat in the meantime, so the
         instance is kept alive."""
-        with self._registry.keeping_alive((), (name,), PRINCIPAL.get(), revives=False):
-            await self._registry.catch_up()
+        with self._registry.keeping_alive(name, revives=False):
+            await self._registry.catch_up_for_write()
 
     def _stored(self, name: InstanceName) -> Instance | None:
-        entry = self._registry.catalog.entry(name)
+        entry = self._registry.entry(name)
         return entry.instance if entry is not None else None
 
     async def _authorize(self, name: InstanceName, client_dirty_ms: int | None = None) -> bool:
@@ -106,19 +103,14 @@ class WriteEndpoints:
         A heartbeat does not go through the log, so this is its only permission check.
         """
         note_instance(name)
-        if not self._authenticator.enabled:
+        if not self._access.enabled:
             return False
         stored = self._stored(name)
         revives = stored is None or not _must_register(stored, client_dirty_ms)
-        with self._registry.keeping_alive((), (name,), PRINCIPAL.get(), revives):
-            await self._member.linearize()
-        permit_key(self._member, instance_key(name))
+        with self._registry.keeping_alive(name, revives=revives):
+            await self._store.linearize()
+        self._access.permit_change(instance_key(name))
         return True
-
-    async def _heartbeat(self, name: InstanceName, permitted: bool) -> bool:
-        """Sends a heartbeat. Returns False if the instance does not exist or has no TTL."""
-        (ttl_s,) = await self._registry.heartbeat_async((), (name,), permitted)
-        return ttl_s > 0
 
     async def cancel(self, _req: EurekaRequest, app: str, id_: str) -> Response:
         """DELETE apps/APP/ID"""
@@ -155,7 +147,7 @@ class WriteEndpoints:
                 hint = Status.UNKNOWN
             if hint is not None:
                 await self._registry.report(name, hint)
-        with self._registry.keeping_alive((), (name,), PRINCIPAL.get(), revives=False):
+        with self._registry.keeping_alive(name, revives=False):
             await self._registry.override(name, None)
         return empty()
 

@@ -20,13 +20,13 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from kvstore.api.registry import RegistryApi
 from kvstore.extensions.eureka.formats import OutputFormat
 from kvstore.extensions.eureka.model import app_of, eureka_status, to_eureka, vips_of
 from kvstore.frontends.http.time_slicing import TimeSlice
 from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.instances import Instance
 from kvstore.model.routability import StandbyRule
-from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_entries import CatalogEntry, Delta
 from kvstore.registry.selection import HEALTHY
 
@@ -138,8 +138,8 @@ class ChangeTracker:
     It follows the catalog from the first request on, and stops when many changes find no reader.
     """
 
-    def __init__(self, catalog: Catalog, clock: Callable[[], float]) -> None:
-        self._catalog = catalog
+    def __init__(self, registry: RegistryApi, clock: Callable[[], float]) -> None:
+        self._registry = registry
         self._clock = clock
         self.change_count = 0
         """Incremented on every relevant catalog change."""
@@ -160,7 +160,7 @@ class ChangeTracker:
         self._changes: OrderedDict[tuple[InstanceName, str], InstanceChange] = OrderedDict()
         self._complete_since = 0.0
         """The change log is complete from this time on."""
-        self._indexer = catalog.follow("eureka", self._apply, on_gap=self._mark_incomplete)
+        self._indexer = registry.follow("eureka", self._apply, on_gap=self._mark_incomplete)
 
     def close(self) -> None:
         """Stops following the catalog."""
@@ -216,7 +216,7 @@ class ChangeTracker:
         is_complete = now - self._complete_since >= WINDOW_S
         never_expires = is_complete and not self._changes
         return RegistrySnapshot(
-            self._catalog.revision,
+            self._registry.revision,
             dict(self._applications),
             list(self._changes.values()),
             is_complete,
@@ -227,7 +227,7 @@ class ChangeTracker:
 
     def _update_rule(self, service: ServiceName) -> None:
         """Recomputes a service's standby rule, and queues its instances if the rule has changed."""
-        found = self._catalog.services.get(service)
+        found = self._registry.services.get(service)
         rule = HEALTHY.standby_rule(found.instances() if found is not None else ())
         if rule != self._rules.pop(service, StandbyRule()):
             self._queue(service)
@@ -236,7 +236,7 @@ class ChangeTracker:
 
     def _queue(self, service: ServiceName) -> None:
         """Queues a service's listed and current instances."""
-        found = self._catalog.services.get(service)
+        found = self._registry.services.get(service)
         if service.namespace == DEFAULT_NAMESPACE:
             current = [entry.name for entry in found.entries.values()] if found else []
             for name in (*self._index.get(service, ()), *current):
@@ -244,7 +244,7 @@ class ChangeTracker:
 
     def _process(self, name: InstanceName, removed: CatalogEntry | None, now: float) -> None:
         """Updates the listed state of an instance from the catalog."""
-        entry = self._catalog.entry(name)
+        entry = self._registry.entry(name)
         before = self._index.get(name.of, {}).get(name)
         rule = self._rules.get(name.of)
         if before is None or before.entry is not entry:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from http import HTTPStatus
 from typing import Any, Final
 
+from kvstore.api.authenticated_api import AuthenticatedRequest
 from kvstore.base.audit_notes import note_body
 from kvstore.extensions.eureka.formats import JSON, XML, OutputFormat, negotiate_format
 from kvstore.extensions.eureka.lists import ListVariant
@@ -14,7 +15,6 @@ from kvstore.extensions.eureka.model import STATUSES, MalformedRecordError, from
 from kvstore.extensions.eureka.response import parse_error
 from kvstore.extensions.eureka.xmltext import read_xml
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.authenticated_api import AuthenticatedRequest
 from kvstore.frontends.http.bodies import parse_body
 from kvstore.frontends.http.headers import (
     accepts_gzip,

@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping
 from html import escape
 from typing import Final
 
+from kvstore.api.context import ExtensionContext
 from kvstore.extensions.eureka.lists import ListCache
 from kvstore.extensions.eureka.model import to_eureka
 from kvstore.extensions.eureka.registry_view import Application, ListedInstance
 from kvstore.extensions.eureka.request import EurekaRequest
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.response import Response
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.fields import DEFAULT_NAMESPACE
@@ -35,7 +35,7 @@ _STYLE: Final = (
 class StatusPage:
     """One member's status page."""
 
-    def __init__(self, context: ServerContext, lists: ListCache) -> None:
+    def __init__(self, context: ExtensionContext, lists: ListCache) -> None:
         self._member = context.member
         self._registry = context.registry
         self._lists = lists
@@ -55,16 +55,16 @@ class StatusPage:
         return Response(body="\n".join(parts).encode(errors="replace"), headers=_HEADERS)
 
     def _head(self, req: EurekaRequest) -> Iterator[str]:
-        name = escape(self._member.config.name)
+        name = escape(self._member.name)
         yield f"<!doctype html><html lang=en><meta charset=utf-8><title>{name}: services</title>"
         yield f"<style>{_STYLE}</style><h1>Services</h1>"
         leader = (
             ""
-            if self._registry.has_leader
+            if self._member.leader_id
             else (" No leader is reachable: reads are still served, but registrations fail.")
         )
         yield f"<p>Member <b>{name}</b>.{leader}"
-        for service, note in sorted(self._registry.catalog.self_preservation.items()):
+        for service, note in sorted(self._registry.self_preservation.items()):
             if service.namespace == DEFAULT_NAMESPACE and may_read(req.permissions, service):
                 yield _self_preservation_notice(service.service, note.fields)
 

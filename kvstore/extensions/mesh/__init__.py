@@ -21,7 +21,6 @@ from kvstore.extensions.mesh.flags import MESH_FLAGS
 
 EXTENSION = Extension(
     __name__,
-    requires=("ui",),
     flags={"Workload identity": MESH_FLAGS},
     component="component:configure_mesh",
     always_on=True,
@@ -42,8 +41,7 @@ EXTENSION = Extension(
             "checked": "StreamAggregatedResources DeltaAggregatedResources"
         },
     },
-    dns_names="dns:serving_names",
-    api_handlers="ui.mesh:HANDLERS",
+    contributions={"ui.handlers": "ui.mesh:HANDLERS"},
     agent="agent.addon:ADDON",
     commands={
         "mesh": CommandEntry(

@@ -12,6 +12,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from kvstore.api.context import Component, ExtensionContext
+from kvstore.api.dns_names import DnsNames
+from kvstore.api.unconverted import Unconverted
+from kvstore.base.async_import import load
 from kvstore.base.parsing.go_values import format_duration
 from kvstore.extensions.mesh.ext_authz.service import QuotaService
 from kvstore.extensions.mesh.services.config import MeshConfigSource
@@ -24,9 +28,7 @@ from kvstore.extensions.mesh.services.retention import delete_old_records
 from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.registry.service import RegistryService
-from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings, reject_if
-from kvstore.store.member.maintenance.cleanup import cleaning_up
 from kvstore.store.member.member import Member
 
 _MESH_DOMAIN: Final = re.compile(r"[a-z0-9]([a-z0-9._-]{0,253}[a-z0-9])?")
@@ -74,19 +76,30 @@ def add_services(
 
 
 @asynccontextmanager
-async def _running(identities: IdentityConfig, context: ComponentContext) -> AsyncIterator[None]:
-    api, registry = context.api, context.registry.service
-    identities = replace(identities, users_authorities=context.trusted_cas)
-    add_services(api, context.member, registry, identities)
+async def _running(identities: IdentityConfig, context: ExtensionContext) -> AsyncIterator[None]:
+    old = Unconverted(context)
+    api, registry = old.api, old.registry
+    identities = replace(identities, users_authorities=context.access.trusted_cas)
+    add_services(api, old.member, registry, identities)
     discovery, quotas = DiscoveryService(registry, api), QuotaService(registry, api)
     discovery.register()
     quotas.register()
-    context.metrics.registry.register(quotas)
-    context.metrics.registry.register(discovery)
-    context.on_shutdown.append(discovery.close)
-    cleanup = partial(delete_old_records, context.member)
+    context.member.metrics.register(quotas)
+    context.member.metrics.register(discovery)
+    context.serve.on_shutdown(discovery.close)
+    context.serve.dns_names(partial(_serving_names, context))
+    cleanup = partial(delete_old_records, old.member)
     try:
-        async with cleaning_up(context.member, "mesh cleanup", cleanup):
+        async with context.member.cleaning_up("mesh cleanup", cleanup):
             yield
     finally:
         await quotas.close()
+
+
+@asynccontextmanager
+async def _serving_names(context: ExtensionContext, names: DnsNames) -> AsyncIterator[None]:
+    await load("kvstore.extensions.mesh.dns")
+    from kvstore.extensions.mesh.dns import add_names
+
+    add_names(names, context.registry)
+    yield

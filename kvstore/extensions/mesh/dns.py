@@ -6,9 +6,10 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from dataclasses import dataclass
 
+from kvstore.api.dns_names import DnsNames
+from kvstore.api.registry import RegistryApi
 from kvstore.extensions.mesh.gateway_hostnames import (
     GATEWAY,
     OPEN_LABEL,
@@ -28,27 +29,20 @@ from kvstore.frontends.dns.answers import (
 )
 from kvstore.frontends.dns.authorization import AuthorizedCatalog
 from kvstore.frontends.dns.names import NameKind, ParsedName, Zone, packed_address, wire_name
-from kvstore.frontends.dns.server import DnsServer
 from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.names import ADDRESSES_PREFIX, MESH_PREFIX
-from kvstore.registry.catalog import Catalog
-from kvstore.server.component import ComponentContext
 
 
-def serving_names(server: DnsServer, context: ComponentContext) -> nullcontext[None]:
+def add_names(names: DnsNames, registry: RegistryApi) -> None:
     """Adds these names to the main zone of a DNS server."""
-    main, responder = server.settings.main, server.responder
-    responder.zones[main.wire] = ZoneWithProxies(
-        main.wire, context.registry.catalog, responder.authorized_catalog
-    )
-    return nullcontext()
+    names.add_zone(ZoneWithProxies(names.settings.main.wire, registry, names.catalog))
 
 
 @dataclass(frozen=True)
 class ZoneWithProxies(Zone):
     """The main zone, with the branches `mesh` and `lb`."""
 
-    catalog: Catalog
+    registry: RegistryApi
     authorized: AuthorizedCatalog
 
     def parse(self, parts: list[str], wire: bytes) -> ParsedName:
@@ -84,9 +78,9 @@ class ZoneWithProxies(Zone):
         """Adds the gateways, which accept requests even for a service without healthy instances.
         Gateways in the service's namespace take precedence over those in the default namespace."""
         service = ServiceName(*parsed.detail.split("/", 1))
-        resources = self.catalog.table(MESH_PREFIX).by_key
+        resources = self.registry.table(MESH_PREFIX).by_key
         is_defined = (
-            self.catalog.service(service) is not None or definition_key(service) in resources
+            self.registry.service(service) is not None or definition_key(service) in resources
         )
         if not is_defined or not self.authorized.may_read(service):
             return False

@@ -7,17 +7,17 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from kvstore.api.context import ExtensionContext
 from kvstore.base.async_import import load
 from kvstore.extensions.tracing.flags import TracingConfig
 from kvstore.extensions.tracing.grpc_calls import trace_methods
 from kvstore.extensions.tracing.requests import Sampler
-from kvstore.server.component import ComponentContext
 
 _LOG = logging.getLogger(__name__)
 
 
 @asynccontextmanager
-async def tracing(config: TracingConfig, context: ComponentContext) -> AsyncIterator[None]:
+async def tracing(config: TracingConfig, context: ExtensionContext) -> AsyncIterator[None]:
     """Traces the member's client requests while the context is active."""
     # The member is already running, so slow imports must not block its event loop.
     await load("kvstore.extensions.tracing.exporter", "kvstore.extensions.tracing.http_requests")
@@ -26,15 +26,15 @@ async def tracing(config: TracingConfig, context: ComponentContext) -> AsyncIter
 
     member = context.member
     attributes = {
-        "kvstore.member.name": member.config.name,
-        "kvstore.member.id": f"{member.member_id:x}",
-        "kvstore.cluster.id": f"{member.cluster.id:x}",
+        "kvstore.member.name": member.name,
+        "kvstore.member.id": f"{member.id:x}",
+        "kvstore.cluster.id": f"{member.cluster_id:x}",
     }
-    exporter = await asyncio.to_thread(Exporter, config, attributes, context.metrics.registry)
+    exporter = await asyncio.to_thread(Exporter, config, attributes, member.metrics)
     sampler = Sampler(config.rate_per_million, exporter)
-    member.status.record_stages()
-    trace_methods(context.api.table, sampler)
-    context.middlewares.append(tracing_middleware(sampler))
+    member.record_stages()
+    trace_methods(context.serve.rpc_methods(), sampler)
+    context.serve.middleware(tracing_middleware(sampler))
     _LOG.info(
         "distributed tracing enabled",
         extra={"address": config.address, "sampling_rate": config.rate_per_million},

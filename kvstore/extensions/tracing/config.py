@@ -8,9 +8,9 @@ from contextlib import AbstractAsyncContextManager
 from importlib.util import find_spec
 from typing import Final
 
+from kvstore.api.context import Component, ExtensionContext
 from kvstore.base.extras import missing_extra
 from kvstore.extensions.tracing.flags import MILLION, TracingConfig
-from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings, reject_if
 
 _ENABLE: Final = "enable-distributed-tracing"
@@ -55,7 +55,7 @@ def configure_tracing(settings: Settings, notes: list[str]) -> Component | None:
         if name.startswith(_UNUSED_VARIABLES)
     ]
 
-    def start(context: ComponentContext) -> AbstractAsyncContextManager[None]:
+    def start(context: ExtensionContext) -> AbstractAsyncContextManager[None]:
         from kvstore.extensions.tracing.component import tracing
 
         return tracing(config, context)

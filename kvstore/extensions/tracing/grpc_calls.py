@@ -1,9 +1,9 @@
-"""Traces unary and server-streaming gRPC calls by wrapping the handlers in the method table."""
+"""Traces unary and server-streaming gRPC calls by wrapping their handlers."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable
 from typing import Any, Final
 
 from kvstore.errors import Code, EtcdError
@@ -11,7 +11,6 @@ from kvstore.extensions.tracing.requests import RequestTrace, Sampler
 from kvstore.frontends.grpc.call import (
     Call,
     Method,
-    MethodTable,
     StreamHandler,
     StreamMethod,
     UnaryHandler,
@@ -34,9 +33,9 @@ _SERVER_ERRORS: Final = frozenset(
 """The status codes that mark a server span as failed in OpenTelemetry's conventions."""
 
 
-def trace_methods(table: MethodTable, sampler: Sampler) -> None:
-    """Wraps the table's handlers. In-process calls belong to the span of their HTTP request."""
-    for method in table:
+def trace_methods(methods: Iterable[Method], sampler: Sampler) -> None:
+    """Wraps the handlers. In-process calls belong to the span of their HTTP request."""
+    for method in methods:
         if isinstance(method, UnaryMethod):
             method.handler = _unary(method, sampler)
         elif isinstance(method, StreamMethod):

@@ -11,6 +11,14 @@ from http import HTTPStatus
 from typing import Final, cast
 from urllib.parse import unquote_to_bytes
 
+from kvstore.api.authenticated_api import (
+    Access,
+    AuthenticatedApi,
+    AuthenticatedRequest,
+    Route,
+)
+from kvstore.api.context import ExtensionContext
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.network.origins import is_cross_origin
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.ui import limits
@@ -28,14 +36,7 @@ from kvstore.extensions.ui.service_list import ServiceList
 from kvstore.extensions.ui.services import HistoryHandlers, ServiceHandlers
 from kvstore.extensions.ui.static_files import StaticFiles
 from kvstore.extensions.ui.write_access import WriteAccess, forbidden
-from kvstore.frontends.http.authenticated_api import (
-    Access,
-    AuthenticatedApi,
-    AuthenticatedRequest,
-    Route,
-)
 from kvstore.frontends.http.bodies import BodyTooLargeError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response, status_response
 from kvstore.model.names import ValidationError
@@ -48,12 +49,13 @@ _SEE_OPENAPI: Final = f"GET {BASE}/openapi.json lists the available operations."
 class WebUi(AuthenticatedApi):
     """The web UI and HTTP API of one member."""
 
-    def __init__(self, context: ServerContext) -> None:
-        super().__init__(context)
+    def __init__(self, new_context: ExtensionContext) -> None:
+        super().__init__(new_context)
+        context = Unconverted(new_context)
         self._write_access = WriteAccess(context)
         self._static_files = StaticFiles()
         self._calls = context.calls
-        self._login = LoginHandlers(self._logins, context.member.cluster.id)
+        self._login = LoginHandlers(self._access, context.member.cluster.id)
         self.stats = MemberStats(context.member, context.calls.table)
         self._catalog = context.registry.catalog
         service_list = ServiceList(self._catalog)

@@ -7,27 +7,33 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from kvstore import __version__
+from kvstore.api.member import MemberApi
+from kvstore.api.unconverted import Unconverted
+from kvstore.base.extension import contributed
 from kvstore.base.metrics import FastHistogram, exponential
-from kvstore.extensions.backups.schedule import MemberStatus, newest
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.overview import alarms, cluster_status
 from kvstore.extensions.ui.peer_methods import STATS_METHOD
 from kvstore.extensions.ui.request import ApiRequest
 from kvstore.extensions.ui.response import json_bytes, respond_json
 from kvstore.frontends.grpc.call import MethodTable, UnaryMethod
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.response import Response
 from kvstore.store.member.member import Member
-from kvstore.store.member.peer_rpc import BACKUP_STATUS
+
+_BACKUP_STATUS: Final[Callable[[MemberApi, float], Awaitable[dict[str, Any] | None]] | None] = next(
+    iter(contributed("ui.backup_status")), None
+)
 
 
 class ClusterHandlers:
     """Serves this member's view of the cluster."""
 
-    def __init__(self, context: ServerContext, stats: MemberStats) -> None:
+    def __init__(self, context: Unconverted, stats: MemberStats) -> None:
+        self._context = context
         self._member = context.member
         self._stats = stats
         self._lock = asyncio.Lock()
@@ -52,7 +58,7 @@ class ClusterHandlers:
         members = member.machine.members
         numbers = [int(each["id"], 16) for each in status["members"]]
         all_stats, backup = await asyncio.gather(
-            asyncio.gather(*map(self._fetch_stats, numbers)), backup_status(member)
+            asyncio.gather(*map(self._fetch_stats, numbers)), self._fetch_backup_status()
         )
         newest = max((each["raft_index"] for each in all_stats if each), default=0)
         for each, number, stats in zip(status["members"], numbers, all_stats, strict=True):
@@ -62,6 +68,12 @@ class ClusterHandlers:
                 each["lag"] = max(newest - stats["applied_index"], 0)
                 each.update(stats)
         return {"revision": member.revision, **status, "alarms": alarms(member), "backup": backup}
+
+    async def _fetch_backup_status(self) -> dict[str, Any] | None:
+        """Returns None if no reachable member takes scheduled backups."""
+        if _BACKUP_STATUS is None:
+            return None
+        return await _BACKUP_STATUS(self._context.new.member, limits.STATS_TIMEOUT_S)
 
     async def _fetch_stats(self, member: int) -> dict[str, Any]:
         """Returns a member's statistics, or an empty dict if it is unresponsive or runs an
@@ -171,29 +183,3 @@ class MemberStats:
     def _count(self) -> int:
         """Returns the total number of requests. Each message on a stream is one request."""
         return sum(each.received for each in self._table)
-
-
-# ---- backup status ------------------------------------------------------------------------------
-# The state of scheduled backups, collected from the members that take them.
-
-
-async def backup_status(member: Member) -> dict[str, Any] | None:
-    """Returns None if no reachable member has a backup destination."""
-    members = [member.member_id, *member.cluster.connected_members]
-    responses = await asyncio.gather(
-        *(
-            member.peer_rpc.try_call(each, BACKUP_STATUS, None, limits.STATS_TIMEOUT_S)
-            for each in members
-        )
-    )
-    statuses = list(filter(None, map(MemberStatus.decode, filter(None, responses))))
-    if not statuses:
-        return None
-    last = newest(each.last for each in statuses)
-    return {
-        "interval_seconds": min(each.interval_s for each in statuses),
-        "age_seconds": round(last.age_s, 1) if last else None,
-        "name": last.name if last else "",
-        "revision": last.revision if last else 0,
-        "last_error": next((each.last_error for each in statuses if each.last_error), ""),
-    }

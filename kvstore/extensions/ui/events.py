@@ -19,6 +19,7 @@ from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, cast
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.tasks import cancel_and_wait, poll_until, wait_event
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.ui import limits
@@ -29,7 +30,6 @@ from kvstore.extensions.ui.response import UiApiError, json_text
 from kvstore.extensions.ui.service_list import RowChanges, ServiceList
 from kvstore.frontends.grpc.call import BidiMethod
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.headers import parse_unsigned
 from kvstore.frontends.http.request import WriteChunk
 from kvstore.frontends.http.response import Response
@@ -169,7 +169,7 @@ class _Listener:
 class EventHandlers:
     """Serves GET /events."""
 
-    def __init__(self, context: ServerContext, service_list: ServiceList) -> None:
+    def __init__(self, context: Unconverted, service_list: ServiceList) -> None:
         self._context = context
         self._service_list = service_list
         self._listeners: dict[_Listener, None] = {}

@@ -7,7 +7,7 @@ from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import quote
 
-from kvstore.base.extension import declared
+from kvstore.base.extension import contributed
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, json_text, respond, respond_json
@@ -207,7 +207,7 @@ class KeyHandlers(HandlerGroup):
         txn.compare.add(key=key, target=Compare.MOD, mod_revision=current.mod_revision)
         if current.lease and txn.success[0].HasField("request_put"):
             txn.success[0].request_put.ignore_lease = True
-        for adjust in declared("key_edits"):
+        for adjust in contributed("ui.key_edits"):
             await adjust(self._context, current, txn)
 
 

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from http.cookies import SimpleCookie
 from typing import Any
 
+from kvstore.api.access import AccessApi
 from kvstore.base.audit_notes import note_kind
 from kvstore.extensions.ui.request import ApiRequest, reject
 from kvstore.extensions.ui.response import respond
-from kvstore.frontends.http.authentication import LoginCache
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response
 
@@ -17,8 +17,8 @@ from kvstore.frontends.http.response import Response
 class LoginHandlers:
     """Serves /login and /logout. A token is valid on every member."""
 
-    def __init__(self, logins: LoginCache, cluster_id: int) -> None:
-        self._logins = logins
+    def __init__(self, access: AccessApi, cluster_id: int) -> None:
+        self._access = access
         # Browsers send cookies to every port of a host, so the name includes the cluster ID.
         self._cookie = f"kvstore-{cluster_id:x}"
 
@@ -32,7 +32,7 @@ class LoginHandlers:
         if not fields.get("user"):
             reject("user is required", 'Send {"user": "…", "password": "…"}.')
         note_kind(None)  # the Authenticate RPC records the login
-        token = await self._logins.log_in(fields["user"], fields.get("password", ""), req.caller)
+        token = await self._access.log_in(fields["user"], fields.get("password", ""), req.caller)
         cookie = self._set_cookie(token, {"secure": req.request.channel.secure})
         return respond({"user": fields["user"], "token": token}, headers=cookie)
 

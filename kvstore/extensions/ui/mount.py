@@ -3,12 +3,11 @@ first use."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
+from kvstore.api.context import ExtensionContext
 from kvstore.base.async_import import load
-from kvstore.base.audit_events import INSTANCE_FIELDS, AuditRules
 from kvstore.extensions.ui.peer_methods import STATS_METHOD
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response
 from kvstore.frontends.http.wait import Wait
@@ -16,24 +15,17 @@ from kvstore.frontends.http.wait import Wait
 if TYPE_CHECKING:
     from kvstore.extensions.ui.app import WebUi
 
-AUDIT_RULES: Final = AuditRules(
-    routes={
-        "POST /api/v1/services/.*/instances": f"{INSTANCE_FIELDS} persistent=lasting",
-        "POST /api/v1/services/.*/status": "override=status reported=reported",
-    }
-)
-
 
 class WebUiMount:
     """The lazily loaded entry point of the web UI."""
 
-    def __init__(self, context: ServerContext) -> None:
+    def __init__(self, context: ExtensionContext) -> None:
         self._context = context
         self._ui: WebUi | None = None
         self._stopped = False
         self.handlers = [(path, self.handle) for path in ("/", "/ui", "/ui/*", "/api", "/api/*")]
         """(path, handler) pairs for the `Router`."""
-        context.member.cluster.register_rpc(STATS_METHOD, self._serve_stats)
+        context.member.serve_peers(STATS_METHOD, self._serve_stats)
 
     async def handle(self, request: Request) -> Response | Wait:
         return await (self._ui or await self._load()).handle(request)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from typing import Any, Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup
 from kvstore.extensions.ui.response import respond
 from kvstore.extensions.ui.service_list import FAILING, HEALTHY, ServiceList
 from kvstore.extensions.ui.write_access import WriteAccess
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.response import Response
 from kvstore.pb.names import alarm_name
 from kvstore.registry.authorization import PRINCIPAL
@@ -62,7 +62,7 @@ class OverviewHandlers(HandlerGroup):
     """Serves GET /overview."""
 
     def __init__(
-        self, context: ServerContext, service_list: ServiceList, write_access: WriteAccess
+        self, context: Unconverted, service_list: ServiceList, write_access: WriteAccess
     ) -> None:
         super().__init__(context)
         self._service_list = service_list

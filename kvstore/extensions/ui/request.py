@@ -8,14 +8,14 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple, NoReturn
 from urllib.parse import parse_qsl
 
+from kvstore.api.authenticated_api import AuthenticatedRequest
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.audit_notes import note_body
 from kvstore.extensions.ui import limits, schemas
 from kvstore.extensions.ui.response import UiApiError, is_unicode
 from kvstore.extensions.ui.schemas import Schema
-from kvstore.frontends.http.authenticated_api import AuthenticatedRequest
 from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.bodies import parse_body
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.headers import content_type, is_json, parse_unsigned
 from kvstore.model.fields import InstanceName, ServiceName
 from kvstore.model.names import check_instance_id, check_label
@@ -96,7 +96,7 @@ def permit(authenticator: HttpAuthenticator, service: ServiceName) -> None:
 class HandlerGroup:
     """Base class of a group of API handlers. Each handler method is named after its route."""
 
-    def __init__(self, context: ServerContext) -> None:
+    def __init__(self, context: Unconverted) -> None:
         self._context = context
         self._member = context.member
         self._registry = context.registry
@@ -113,7 +113,7 @@ class ApiRequest:
         self.request = client.request
         self.keys = names
         """The raw path parameters."""
-        self.caller = client.authenticator.caller(client.request, client.token)
+        self.caller = client.access.caller_of(client.request, client.token)
         """The client's identity for in-process gRPC calls."""
         self.token = client.token
         """The client's authentication token."""

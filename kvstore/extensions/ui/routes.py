@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.base.extension import declared
+from kvstore.base.extension import contributed
 from kvstore.extensions.ui import limits, schemas
 from kvstore.extensions.ui.request import ANY_NAMESPACE, ApiRoute, Param
 
@@ -25,7 +25,7 @@ _IF_NONE_MATCH: Final = Param(
     "If-None-Match", "Set to * to write the key only if it does not exist.", choices=("*",)
 )
 
-EXTENSION_HANDLERS: Final = [each for group in declared("api_handlers") for each in group]
+EXTENSION_HANDLERS: Final = [each for group in contributed("ui.handlers") for each in group]
 """The `HandlerGroup` classes of other extensions."""
 
 ROUTES: Final[tuple[ApiRoute, ...]] = (

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import Any
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.parsing.go_values import BadValueError, parse_timestamp
 from kvstore.base.result_meter import reserve_for_task
 from kvstore.base.timestamps import format_time
@@ -12,7 +13,6 @@ from kvstore.extensions.ui import limits, representations
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, permit, reject
 from kvstore.extensions.ui.response import TEXT_HEADERS, json_list, json_text, respond, respond_json
 from kvstore.extensions.ui.service_list import ServiceList
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.response import Dependencies, Response
 from kvstore.model.fields import InstanceName, ServiceName
 from kvstore.registry.cached_lookups import CachedLookups
@@ -27,7 +27,7 @@ from kvstore.registry.selection import EVERYTHING, HEALTHY, Selection
 class ServiceHandlers(HandlerGroup):
     """Serves the current state of services."""
 
-    def __init__(self, context: ServerContext, service_list: ServiceList) -> None:
+    def __init__(self, context: Unconverted, service_list: ServiceList) -> None:
         super().__init__(context)
         self._service_list = service_list
         self._as_json = CachedLookups(self._registry, "http", _instances_json)

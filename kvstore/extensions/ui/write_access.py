@@ -10,9 +10,9 @@ import re
 from http import HTTPStatus
 from typing import Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.network.origins import LOCAL_NAME, address_of, name_of
 from kvstore.extensions.ui.response import UiApiError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.request import Request
 
 _FORWARDED: Final = re.compile(r"forwarded|via|x-(forwarded|envoy)-.*|x-real-ip|.*-client-ip", re.I)
@@ -23,7 +23,7 @@ client's."""
 class WriteAccess:
     """The write access policy of one member."""
 
-    def __init__(self, context: ServerContext) -> None:
+    def __init__(self, context: Unconverted) -> None:
         self._authenticator = context.authenticator
         self._allow_remote = context.http_writes
 

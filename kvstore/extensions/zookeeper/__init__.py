@@ -10,7 +10,6 @@ from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS
 
 EXTENSION = Extension(
     __name__,
-    requires=("doctor",),
     flags={"ZooKeeper API": ZOOKEEPER_FLAGS},
     listeners=("listen-zookeeper",),
     local_port=LocalPort("ZooKeeper", 2181, is_http=False, is_optional=True),
@@ -25,9 +24,8 @@ EXTENSION = Extension(
         )
     },
     owned_keys="key_copies:ZooKeeperKeyOwner",
-    key_edits="key_copies:protect_tree",
     prefix_flag="zookeeper-prefix",
     audit_rules="audit_rules:AUDIT_RULES",
     import_source="importer.options:ZooKeeperSourceKind",
-    checks="checks:CHECKS",
+    contributions={"doctor.checks": "checks:CHECKS", "ui.key_edits": "key_copies:protect_tree"},
 )

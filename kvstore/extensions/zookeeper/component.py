@@ -11,6 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from kvstore.api.context import Component, ExtensionContext
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.async_import import load
 from kvstore.base.extension import prefix_flags
 from kvstore.base.memory import SMALL_BYTES
@@ -18,8 +20,6 @@ from kvstore.base.parsing.text_files import read_text
 from kvstore.extensions.zookeeper.flags import ZOOKEEPER_FLAGS, ZooKeeperSettings
 from kvstore.extensions.zookeeper.identities import jaas_users
 from kvstore.extensions.zookeeper.import_service import ZooKeeperService
-from kvstore.server.binding import tls_wrapper
-from kvstore.server.component import Component, ComponentContext
 from kvstore.server.settings import Settings, UsageError, reject_if
 
 _FLAG: Final = "listen-zookeeper"
@@ -185,23 +185,25 @@ def _require_certificates(settings: Settings, flag: str) -> None:
     )
 
 
-def _component(settings: ZooKeeperSettings, context: ComponentContext) -> None:
-    context.api.parts.add(settings)
-    imports = ZooKeeperService(context.member, context.api.interceptors)
-    imports.register(context.api.table)
-    context.while_serving.append(_serving(settings, imports, context))
+def _component(settings: ZooKeeperSettings, context: ExtensionContext) -> None:
+    context.member.share(settings)
+    old = Unconverted(context)
+    imports = ZooKeeperService(old.member, old.api.interceptors)
+    imports.register(old.api.table)
+    context.serve.while_serving(_serving(settings, imports, context))
 
 
 @contextlib.asynccontextmanager
 async def _serving(
-    settings: ZooKeeperSettings, imports: ZooKeeperService, context: ComponentContext
+    settings: ZooKeeperSettings, imports: ZooKeeperService, context: ExtensionContext
 ) -> AsyncIterator[None]:
     await load("kvstore.extensions.zookeeper.listener")
     from kvstore.extensions.zookeeper.importing import import_nodes
     from kvstore.extensions.zookeeper.listener import ZooKeeperListener
     from kvstore.extensions.zookeeper.server import ZooKeeperServer
 
-    member = context.member
+    old = Unconverted(context)
+    member = old.member
     async with contextlib.AsyncExitStack() as stack:
         server = ZooKeeperServer(member, settings.prefix, settings)
         protect = partial(member.users.keep_protected, settings.prefix)
@@ -212,14 +214,12 @@ async def _serving(
             await load("kvstore.extensions.zookeeper.bridge.bridge")
             from kvstore.extensions.zookeeper.bridge.bridge import Bridge
 
-            bridge = Bridge(member, context.registry.catalog, server.tree, settings.services_path)
+            bridge = Bridge(member, old.registry.catalog, server.tree, settings.services_path)
             server.write_policy = bridge.ownership
             await stack.enter_async_context(bridge.running())
         imports.importer = partial(import_nodes, server.tree, settings=settings)
-        listener = ZooKeeperListener(member, context.api, server)
+        listener = ZooKeeperListener(member, old.api, server)
         stack.push_async_callback(listener.stop)
-        context.metrics.registry.register(listener.metrics)
-        tls = context.tls_acceptor("zookeeper")
-        for bound, url in context.sockets[_FLAG]:
-            listener.listen(bound, tls_wrapper(url, tls))
+        context.member.metrics.register(listener.metrics)
+        listener.listen(partial(context.serve.tcp_listener, "zookeeper"))
         yield

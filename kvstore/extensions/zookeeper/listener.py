@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 from collections.abc import Awaitable, Callable
+from functools import partial
 from time import monotonic
 from typing import Final
 
-from kvstore.base.network.listeners import ConnectionListener, MakeProtocol
+from kvstore.api.tcp_listener import TcpListener
+from kvstore.base.network.listeners import MakeProtocol
 from kvstore.extensions.zookeeper.access import AccessPolicy
 from kvstore.extensions.zookeeper.commands import FourLetterCommands
 from kvstore.extensions.zookeeper.connection import Connection
@@ -35,7 +36,7 @@ class ZooKeeperListener:
         self.ports: dict[bool, int] = {}
         """The first plaintext (False) and TLS (True) port."""
         self._loop = asyncio.get_running_loop()
-        self._listeners: list[ConnectionListener] = []
+        self._listeners: list[TcpListener] = []
         self._unflushed: list[Connection] = []
         self._warned_at: dict[str, float] = {}
         self._stopped = False
@@ -47,18 +48,11 @@ class ZooKeeperListener:
                 "nodes while authentication is disabled; run `kvstore auth enable`"
             )
 
-    def listen(
-        self, bound: socket.socket, tls: Callable[[MakeProtocol], MakeProtocol] | None
-    ) -> None:
-        """Starts accepting connections on a socket, and takes ownership of it."""
-
-        def connect() -> asyncio.Protocol:
-            return Connection(self)
-
-        if bound.family != socket.AF_UNIX:
-            self.ports.setdefault(tls is not None, bound.getsockname()[1])
-        factory = connect if tls is None else tls(connect)
-        self._listeners.append(ConnectionListener("zookeeper", factory, [bound]))
+    def listen(self, open_listener: Callable[[MakeProtocol], TcpListener]) -> None:
+        """Starts accepting connections, and takes ownership of the listener."""
+        listener = open_listener(partial(Connection, self))
+        self._listeners.append(listener)
+        self.ports = listener.ports | self.ports
 
     def add(self, connection: Connection) -> None:
         """Tracks a new connection."""

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from kvstore.model.names import ServiceName
-    from kvstore.registry.catalog import Catalog
+    from kvstore.registry.catalog_tables import KeyTable
 
 
 type Dependency = "ServiceName | ExternalDependency | CombinedDependency | None"
@@ -20,6 +20,13 @@ class ExternalDependency(Protocol):
         """Returns a number that changes with the data. Called for every use of the answer."""
 
 
+class Tables(Protocol):
+    """The part of the catalog that a dependency can read."""
+
+    def table(self, prefix: bytes) -> KeyTable:
+        """Returns the keys of a declared table."""
+
+
 class CombinedDependency:
     """Marks an answer as depending on everything in `rest`. A subclass can add catalog data."""
 
@@ -28,7 +35,7 @@ class CombinedDependency:
     def __init__(self, *rest: Dependency) -> None:
         self.rest = rest
 
-    def version(self, catalog: Catalog) -> int:
+    def version(self, catalog: Tables) -> int:
         """Returns a number that changes with the data that a subclass adds."""
         return 0
 

@@ -50,8 +50,8 @@ def message_types(path: str) -> tuple[type[Message], type[Message]]:
     return GetMessageClass(descriptor.input_type), GetMessageClass(descriptor.output_type)
 
 
-class GrpcService:
-    """A gRPC service of one member."""
+class RpcService:
+    """The definition of a gRPC service: its path and its `@rpc` methods."""
 
     path: ClassVar[str]
     """The path prefix of the service's RPCs."""
@@ -59,48 +59,63 @@ class GrpcService:
     """The prefix of validation error messages."""
     small_requests: ClassVar[tuple[str, ...]] = ()
     """The unary request types that are rejected unparsed above `SMALL_REQUEST_BYTES`."""
+    waiting: ClassVar[tuple[str, ...]] = ()
+    """The unary RPCs that can wait by design, and so never count as slow."""
 
-    def __init__(self, member: Member, interceptors: Interceptors) -> None:
+
+class GrpcService(RpcService):
+    """A gRPC service of one member. The core's services are subclasses."""
+
+    def __init__(
+        self, member: Member, interceptors: Interceptors, definition: RpcService | None = None
+    ) -> None:
+        """`definition` is an extension's service, which has no access to the member."""
         self._member = member
         self._interceptors = interceptors
+        self._definition = definition or self
 
     def register(self, table: MethodTable) -> None:
         """Registers the service's methods in `table`."""
-        for method in vars(type(self)).values():
+        definition = self._definition
+        table.waiting.update(definition.path + name for name in definition.waiting)
+        for method in vars(type(definition)).values():
             name, learner = getattr(method, "rpc", ("", False))
             if name and isasyncgenfunction(method):
-                start = partial(self._start_stream, message_types(self.path + name)[0], method)
-                self._interceptors.stream(table, self.path + name, start, learner=learner)
+                path = definition.path + name
+                start = partial(self._start_stream, message_types(path)[0], method)
+                self._interceptors.stream(table, path, start, learner=learner)
             elif name:
-                self._add(table, name, method.__get__(self), learner=learner)
+                self._add(table, name, method.__get__(definition), learner=learner)
 
     def _add(
         self, table: MethodTable, name: str, handler: RpcHandler, *, learner: bool = False
     ) -> None:
         """Registers a unary method."""
-        unary = partial(self._run_unary, message_types(self.path + name)[0], handler)
-        self._interceptors.unary(table, self.path + name, unary, learner=learner)
+        path = self._definition.path + name
+        unary = partial(self._run_unary, message_types(path)[0], handler)
+        self._interceptors.unary(table, path, unary, learner=learner)
 
     def _start_stream(
         self, kind: type[Message], method: Callable[..., AsyncIterator[bytes]], call: Call
     ) -> AsyncIterator[bytes]:
         request = parse_streamed(kind, call.payload)
         call.payload = b""  # The account covers one copy.
-        return method(self, request, call)
+        return method(self._definition, request, call)
 
     async def _run_unary(self, kind: type[Message], handler: RpcHandler, call: Call) -> bytes:
-        if len(call.payload) > SMALL_REQUEST_BYTES and kind.__name__ in self.small_requests:
+        definition = self._definition
+        if len(call.payload) > SMALL_REQUEST_BYTES and kind.__name__ in definition.small_requests:
             raise UnparsedRequestError(
                 Code.INVALID_ARGUMENT,
-                f"{self.error_prefix}: request is too large: {len(call.payload)} bytes (limit "
-                f"{SMALL_REQUEST_BYTES})",
+                f"{definition.error_prefix}: request is too large: {len(call.payload)} bytes "
+                f"(limit {SMALL_REQUEST_BYTES})",
             )
         request = parse(kind, call.payload)
         call.payload = b""  # it may be large or contain a password
         try:
             response = await self._member.users.retry_denied(partial(handler, request, call))
         except ValidationError as error:
-            raise EtcdError(Code.INVALID_ARGUMENT, f"{self.error_prefix}: {error}") from None
+            raise EtcdError(Code.INVALID_ARGUMENT, f"{definition.error_prefix}: {error}") from None
         return response if isinstance(response, bytes) else serialize(response, self._header())
 
     def _header(self) -> bytes:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from http import HTTPStatus
-from typing import Final
+from typing import Final, Protocol
 
 from kvstore.base.audit_notes import note_error, note_retry
 from kvstore.errors import EtcdError, detach
@@ -14,7 +14,7 @@ from kvstore.frontends.http.bodies import UNSUPPORTED_ENCODING
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import NO_HEADERS, Response, header_lines, text_response
 from kvstore.frontends.http.wait import Wait
-from kvstore.store.member.users import Users
+from kvstore.store.member.users import AuthState
 
 _PLAIN_HEADERS: Final = {"X-Content-Type-Options": "nosniff"}
 _JSON_LINES: Final = header_lines({"Content-Type": "application/json; charset=utf-8"})
@@ -34,10 +34,17 @@ class ApiError(Exception):
         self.headers = headers
 
 
+class _AuthSource(Protocol):
+    @property
+    def state(self) -> AuthState: ...
+
+    def is_outdated(self, state: AuthState, /) -> Awaitable[bool]: ...
+
+
 class HttpApi(ABC):
     """Base class of an HTTP API. Subclasses handle requests and format their own errors."""
 
-    users: Users | None = None
+    _auth_source: _AuthSource | None = None
     """Set by an API that checks permissions itself instead of calling gRPC methods."""
 
     async def handle(self, request: Request, *, may_retry: bool = True) -> Response | Wait:
@@ -45,7 +52,8 @@ class HttpApi(ABC):
 
         A request that was denied by an outdated authentication state is handled once more.
         """
-        auth = self.users.state if self.users and may_retry else None
+        source = self._auth_source
+        auth = source.state if source and may_retry else None
         try:
             if request.failure is not None:
                 raise request.failure
@@ -59,7 +67,7 @@ class HttpApi(ABC):
                     status = HTTPStatus.UNSUPPORTED_MEDIA_TYPE
                     response = Response(response.body, status, lines=lines)
             denied = response is not None and response.status in _DENIALS
-            if not (denied and self.users and auth and await self.users.is_outdated(auth)):
+            if not (denied and source and auth and await source.is_outdated(auth)):
                 if isinstance(error, EtcdError):
                     note_error(error)
                 if response is None:

@@ -34,6 +34,11 @@ class Application:
 
 
 @dataclass(frozen=True)
+class AuthenticatedApplication(Application):
+    """An application whose only handler is that of an `AuthenticatedApi`."""
+
+
+@dataclass(frozen=True)
 class TracingMiddleware:
     """A middleware for which the server samples requests, before it looks in the cache.
 

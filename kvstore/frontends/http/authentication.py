@@ -12,7 +12,7 @@ import base64
 import secrets
 from collections.abc import Mapping
 from hashlib import blake2b
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.errors import (
@@ -25,10 +25,12 @@ from kvstore.errors import (
 )
 from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
-from kvstore.frontends.http.request import Request
 from kvstore.pb import rpc_pb2
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.member.users import Principal, UserPermissions
+
+if TYPE_CHECKING:  # every member imports this module at startup
+    from kvstore.frontends.http.request import Request
 
 TOKEN_ERRORS: Final = (INVALID_AUTH_TOKEN, AUTH_OLD_REVISION)
 """The errors after which a client needs a new token."""

@@ -8,8 +8,8 @@ from functools import partial
 from http import HTTPStatus
 
 from kvstore.base.network.origins import Denial, OriginPolicy, is_cross_origin
-from kvstore.frontends.http.api_base import json_response, plain_text
-from kvstore.frontends.http.application import Handler, Middleware
+from kvstore.frontends.http.api_base import HttpApi, json_response, plain_text
+from kvstore.frontends.http.application import Application, Handler, Middleware
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response
 from kvstore.frontends.http.wait import Wait
@@ -58,3 +58,8 @@ async def _reject(denial: Denial) -> Response:
         return plain_text(denial.status, f"{denial.reason}. {denial.remedy}\n")
     error = {"error": "forbidden", "message": denial.reason, "do": denial.remedy}
     return json_response(json.dumps(error), denial.status)
+
+
+def application_of(api: HttpApi, policy: OriginPolicy) -> Application:
+    """Returns an application that passes every request that `policy` allows to `api`."""
+    return Application(api.handle, (origin_check(policy),))

@@ -51,8 +51,6 @@ PROMOTE = "member_promote"
 HASH_SPAN = "hash_span"
 DISK_SHORT = "disk_short"
 DISK_STALLED = "disk_hangs"
-BACKUP_STATUS = "backup_status"
-"""Served only by members that take scheduled backups."""
 
 MALFORMED_REQUEST = EtcdError(Code.INVALID_ARGUMENT, "malformed peer request")
 MALFORMED_RESPONSE = EtcdError(

@@ -15,15 +15,12 @@ from typing import Any
 
 import aiohttp
 
-from kvstore.frontends.grpc.in_process import InProcessCalls
-from kvstore.frontends.grpc.services.method_table import GrpcApi
+from kvstore.api.context import ExtensionContext
 from kvstore.frontends.http.application import Application
-from kvstore.frontends.http.authentication import HttpAuthenticator
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.server import HttpServer
 from kvstore.security.settings import LoginConfig
 from tests.support import token_kinds
-from tests.support.in_process.apis import build_api
+from tests.support.in_process.apis import ApiWithContext, build_api
 from tests.unit.registry.cluster import RegistryCluster, registry_cluster
 
 __all__ = ("HttpResponse", "Frontends", "http_frontends")
@@ -49,7 +46,7 @@ class Frontends:
         self.world = cluster
         self.session = session
         self.urls: dict[str, str] = {}
-        self.apis: dict[str, GrpcApi] = {}
+        self.apis: dict[str, ApiWithContext] = {}
         self.servers: dict[str, HttpServer] = {}
         self.serve: Callable[[str], Awaitable[None]]
 
@@ -81,7 +78,7 @@ class Frontends:
 @asynccontextmanager
 async def http_frontends(
     directory: Path,
-    make_app: Callable[[ServerContext], Application],
+    make_app: Callable[[ExtensionContext], Application],
     *names: str,
     check_networks: Sequence[Any] | None = None,
     logins: LoginConfig | None = None,
@@ -90,7 +87,7 @@ async def http_frontends(
 ) -> AsyncIterator[Frontends]:
     """Starts the named members, or one by default.
 
-    `settings` are passed to `MemberConfig`, and `fields` to `ServerContext`.
+    `settings` are passed to `MemberConfig`, and `fields` to `context_of`.
     """
     async with (
         registry_cluster(
@@ -102,16 +99,10 @@ async def http_frontends(
 
         async def serve(name: str) -> None:
             registry = cluster.registries[name]
-            api = build_api(registry.member, registry.service, token_kinds.logins(logins))
-            context_fields = {"datacenter": "dc1", "host": "127.0.0.1", **fields}
-            context = ServerContext(
-                registry.member,
-                registry.service,
-                InProcessCalls(api.table),
-                HttpAuthenticator(api.authenticator),
-                **context_fields,
-            )
-            server = frontends.servers[name] = HttpServer(make_app(context))
+            api_logins = token_kinds.logins(logins)
+            api_logins = token_kinds.logins(logins)
+            api = build_api(registry.member, registry.service, api_logins, **fields)
+            server = frontends.servers[name] = HttpServer(make_app(api.context))
             await server.prepare()
             listener = socket.create_server(("127.0.0.1", 0))
             await server.start([listener])

@@ -15,10 +15,9 @@ from kvstore.extensions.mesh.ext_authz.service import QuotaService
 from kvstore.extensions.mesh.proxies import Proxy
 from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS, TLS_MODE
 from kvstore.extensions.mesh.services.mesh import MeshComponents
-from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.model.names import ServiceName
 from tests.support import token_kinds
-from tests.support.in_process.apis import build_api
+from tests.support.in_process.apis import ApiWithContext, build_api
 from tests.unit.frontends.grpc.serving import LoopThread, transport
 from tests.unit.registry.cluster import payment, register, registry_cluster
 
@@ -28,7 +27,7 @@ __all__ = ("MemberThread", "member_thread")
 class MemberThread:
     """A member and its registry."""
 
-    def __init__(self, thread: LoopThread, cluster: Any, api: GrpcApi, address: str) -> None:
+    def __init__(self, thread: LoopThread, cluster: Any, api: ApiWithContext, address: str) -> None:
         self.thread = thread
         self.registry = cluster.registries["a"]
         self.api = api

@@ -63,6 +63,8 @@ MODULES = (
     "kvstore.extensions.mesh.config_cache",
     "kvstore.extensions.mesh.services.policy_watch",
     "kvstore.extensions.ui.app",
+    "kvstore.extensions.ui.component",
+    "kvstore.extensions.ui.component",
     "kvstore.extensions.ui.mount",
     "kvstore.extensions.ui.peer_methods",
     "kvstore.extensions.zookeeper.bridge.bridge",

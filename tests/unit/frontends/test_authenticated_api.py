@@ -1,20 +1,21 @@
 """An extension's HTTP listener is closed unless it declares otherwise."""
 
-import sys
 from dataclasses import FrozenInstanceError
-from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from kvstore.api.additions import Additions
+from kvstore.api.authenticated_api import Access, AuthenticatedApi, Route
+from kvstore.api.serve import ServeApi
 from kvstore.base.network.origins import OriginPolicy
 from kvstore.frontends.http.api_base import ApiError, HttpApi
 from kvstore.frontends.http.application import Application
-from kvstore.frontends.http.authenticated_api import Access, AuthenticatedApi, Route, application_of
 from kvstore.frontends.http.authentication import needs_login
+from kvstore.frontends.http.cross_origin import application_of
 from kvstore.frontends.http.response import (
     Response,
 )
-from kvstore.server.http import serving_api
 from tests.support.event_loops import in_real_time, on_loop
 from tests.support.in_process.frontends import http_frontends
 from tests.unit.extensions.eureka.test_logins import QUICK, basic, two_users
@@ -72,11 +73,15 @@ class Unchecked(HttpApi):
     [lambda: Application(Unchecked().handle), lambda: application_of(Unchecked(), OriginPolicy())],
 )
 @in_real_time("modules are imported in a thread")
-async def test_a_listener_without_authentication_does_not_start(monkeypatch, make_app):
-    monkeypatch.setitem(sys.modules, "hello", SimpleNamespace(make_app=lambda _: make_app()))
-    context = SimpleNamespace(http_context=lambda: None)
+async def test_a_listener_without_authentication_does_not_start(make_app):
+    async def open_application():
+        return make_app()
+
+    additions = Additions()
+    ServeApi(Mock(), Mock(), additions, Mock(), OriginPolicy()).http_api("hello", open_application)
+    (serving,) = additions.while_serving
     with pytest.raises(TypeError, match=r"--listen-hello: .* does not authenticate requests"):
-        async with serving_api(context, "hello", "hello"):
+        async with serving:
             pass
 
 

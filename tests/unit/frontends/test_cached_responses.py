@@ -15,6 +15,7 @@ from unittest import mock
 
 import pytest
 
+from kvstore.api.context import ExtensionContext
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import app as consul_app
 from kvstore.extensions.consul import limits as consul_limits
@@ -25,7 +26,6 @@ from kvstore.extensions.eureka import lists as eureka_lists
 from kvstore.extensions.ui.app import WebUi
 from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.frontends.http.application import Application
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.server import HttpServer
 from kvstore.model import names
 from kvstore.model.instances import Instance, Status, encode
@@ -35,6 +35,7 @@ from kvstore.registry.metrics import CatalogCollector
 from kvstore.registry.response_cache import CacheSection
 from kvstore.registry.service import RegistryService
 from tests.support.event_loops import on_loop
+from tests.support.in_process.apis import member_of
 from tests.support.in_process.frontend_users import Users
 from tests.support.in_process.frontends import Frontends, http_frontends
 from tests.support.internals import runtime_of
@@ -92,10 +93,11 @@ def without_cache() -> AbstractContextManager[Any]:
 class Member:
     """One member with all read APIs."""
 
-    def __init__(self, frontends: Frontends, context: ServerContext) -> None:
+    def __init__(self, frontends: Frontends, context: ExtensionContext) -> None:
         self.frontends = frontends
         self.context = context
-        self.catalog = context.registry.catalog
+        self.catalog = frontends.world.registries["a"].catalog
+        self.calls = context.serve.rpc_client()
         self.servers: list[HttpServer] = []
         self.root = ""
         """The token for writes."""
@@ -128,7 +130,7 @@ class Member:
 
     async def call(self, method: str, request: Any, token: str) -> Any:
         caller = CallerInfo({"authorization": token} if token else {}, "", None)
-        return await self.context.calls.call(f"/{method}", request, caller)
+        return await self.calls.call(f"/{method}", request, caller)
 
     async def consul(self, path: str, body: Any = None) -> int:
         headers = {"X-Consul-Token": self.root}
@@ -147,7 +149,7 @@ class Member:
 async def serving(directory: Path) -> AsyncIterator[Member]:
     contexts = []
 
-    def make_app(context: ServerContext) -> Application:
+    def make_app(context: ExtensionContext) -> Application:
         contexts.append(context)
         return consul_app.make_app(context)
 
@@ -285,7 +287,7 @@ class Changes:
 
     async def install_snapshot(self) -> None:
         """As with a snapshot, the member does not list the changes."""
-        observers = runtime_of(self._member.context.member).core.observers
+        observers = runtime_of(member_of(self._member.context)).core.observers
         subscribers, observers._subscribers = observers._subscribers, []
         await self.register()
         observers._subscribers = subscribers

@@ -19,6 +19,8 @@ import dns.message
 import dns.rdatatype
 import pytest
 
+from kvstore.api.context import ExtensionContext
+from kvstore.api.dns_names import DnsNames
 from kvstore.extensions.consul.app import make_app as consul
 from kvstore.extensions.consul.dns import add_zone
 from kvstore.extensions.consul.model.instance_data import consul_status
@@ -29,7 +31,6 @@ from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import make_settings
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.http.app import make_app
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.health import HealthChecks
 from kvstore.frontends.http.server import HttpServer
 from kvstore.model.instances import Status
@@ -39,6 +40,7 @@ from kvstore.pb import rpc_pb2 as etcd
 from kvstore.server.binding import bind_dns
 from kvstore.server.urls import ListenUrl
 from tests.support.event_loops import on_loop
+from tests.support.in_process.apis import member_of
 from tests.support.in_process.frontends import Frontends, http_frontends
 from tests.unit.extensions.consul.api import ConsulClient
 from tests.unit.extensions.eureka.eureka import Eureka, record
@@ -209,9 +211,9 @@ async def change(frontends: Protocols, rng: random.Random) -> str:
 
 @asynccontextmanager
 async def serving(directory: Path) -> AsyncIterator[Protocols]:
-    inside: list[ServerContext] = []
+    inside: list[ExtensionContext] = []
 
-    def keep(context: ServerContext) -> Any:
+    def keep(context: ExtensionContext) -> Any:
         inside.append(context)
         return consul(context)
 
@@ -220,7 +222,7 @@ async def serving(directory: Path) -> AsyncIterator[Protocols]:
         await eureka_server.prepare()
         listener = socket.create_server(("127.0.0.1", 0))
         await eureka_server.start([listener])
-        context, node = inside[0], inside[0].member
+        context, node = inside[0], member_of(inside[0])
         pages = WebUiMount(context)
         checks = HealthChecks(node, node.status.metrics, 1.0)
         site = HttpServer(make_app(node, node.status.metrics, checks, extra_routes=pages.handlers))
@@ -230,7 +232,7 @@ async def serving(directory: Path) -> AsyncIterator[Protocols]:
         bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
         settings = make_settings("kv.local", ttl_s=5, consul_domain="consul")
         names = DnsServer(settings, opened.world.registries["a"].catalog)
-        add_zone(names.responder, settings)
+        add_zone(DnsNames(names))
         await names.start(bound.udp, bound.tcp)
         try:
             url = f"http://127.0.0.1:{listener.getsockname()[1]}"

@@ -89,14 +89,14 @@ async def fetch(member: Member, target: str, token: str, **headers: str) -> tupl
 async def compare(member: Member, target: str, token: str) -> bool:
     """Compares a response with one for which all caches are off. Returns whether it was cached."""
     while True:  # a change may be followed by writes in the background
-        revision, hits = member.context.member.revision, cache_hits(member)
+        revision, hits = member.context.store.revision, cache_hits(member)
         response = await fetch(member, target, token)
         is_cached = cache_hits(member) > hits
         with without_cache():
             hits = cache_hits(member)
             expected = await fetch(member, target, token, Connection="close")
             assert cache_hits(member) == hits
-        if member.context.member.revision == revision:
+        if member.context.store.revision == revision:
             break
     if is_cached:
         assert response == expected, target

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import aiohttp
 import pytest
 
+from kvstore.api.context import ExtensionContext
 from kvstore.errors import INVALID_AUTH_TOKEN, PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.audit.http_requests import audit_middleware
 from kvstore.extensions.consul import app as consul_app
@@ -20,7 +21,6 @@ from kvstore.extensions.eureka import app as eureka_app
 from kvstore.extensions.ui.app import WebUi
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.http.application import Application
-from kvstore.frontends.http.context import ServerContext
 from kvstore.pb import registry_pb2, rpc_pb2
 from kvstore.security.settings import LoginConfig
 from kvstore.security.tokens import new_secret
@@ -188,7 +188,7 @@ async def test_jwt_of_a_new_user(tmp_path: Path) -> None:
         cluster.nodes["b"].users.permit_range(principal, b"k", b"")
 
 
-def ui_app(context: ServerContext) -> Application:
+def ui_app(context: ExtensionContext) -> Application:
     return Application(WebUi(context).handle)
 
 
@@ -241,7 +241,7 @@ async def test_a_write_that_succeeds_after_catching_up_is_audited_as_such(
 ) -> None:
     log = Mock()
 
-    def audited_app(context: ServerContext) -> Application:
+    def audited_app(context: ExtensionContext) -> Application:
         app = consul_app.make_app(context)
         return replace(app, middlewares=[*app.middlewares, audit_middleware(log, Mock())])
 

@@ -38,7 +38,7 @@ _NUMBERS = count()
 
 
 def json_app(context):
-    api = EtcdJsonApi(context.calls.table, 10_000, lambda: context.authenticator.enabled)
+    api = EtcdJsonApi(context.serve.rpc_client().table, 10_000, lambda: context.access.enabled)
     return Application(Router(api.handlers).handle)
 
 

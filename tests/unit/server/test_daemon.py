@@ -201,6 +201,7 @@ def test_startup_does_not_import_optional_libraries() -> None:
     ).stdout.split()
     assert "kvstore.store.member.member" in modules
     assert not {"aiohttp", "cryptography", "dns", "envoy", "grpc", "rich", "yaml"} & set(modules)
+    assert not {"multidict", "yarl"} & set(modules)
     extensions = {name for name in modules if name.startswith("kvstore.extensions.")}
     assert {
         name for name in extensions if name.count(".") > 2 and not name.endswith(".flags")

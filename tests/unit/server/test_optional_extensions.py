@@ -1,11 +1,14 @@
-"""A member loads only the extensions that are on, and runs without any."""
+"""A member loads only the extensions that are on, and runs without any or all of the others."""
 
 from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
+import urllib.error
+import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,6 +22,8 @@ import pytest
 import kvstore
 from kvstore.base.extension import installed
 from kvstore.client import Client
+from kvstore.client.call import Effect, Unary, as_is
+from kvstore.pb.diagnostics_pb2 import ReportRequest
 from tests.support.builds import environment
 from tests.support.ports import free_ports
 
@@ -43,6 +48,12 @@ main()
 """
 
 
+def environment_in(directory: Path) -> dict[str, str]:
+    env = environment()
+    env["PYTHONPATH"] = f"{directory}{os.pathsep}{env['PYTHONPATH']}"
+    return env
+
+
 @contextmanager
 def serving(directory: Path, *flags: str) -> Iterator[dict[str, Any]]:
     """Runs `kvstore serve` in a directory, which may hold its own `kvstore` package."""
@@ -52,18 +63,18 @@ def serving(directory: Path, *flags: str) -> Iterator[dict[str, Any]]:
         *(f"--listen-client-urls={client}", f"--advertise-client-urls={client}"),
         *(f"--listen-peer-urls={peer}", f"--listen-client-http-urls={http}"),
     ]
-    env, pipe = environment(), subprocess.PIPE
-    env["PYTHONPATH"] = f"{directory}{os.pathsep}{env['PYTHONPATH']}"
+    env, pipe = environment_in(directory), subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, cwd=directory, env=env) as it:
         assert it.stdout is not None
-        yield {"endpoint": client, **json.loads(it.stdout.readline())}
+        yield {"endpoint": client, "http": http, **json.loads(it.stdout.readline())}
     assert it.returncode == 0
 
 
 def test_extensions_that_are_off_load_only_their_declarations(tmp_path: Path) -> None:
     with serving(tmp_path) as member:
         modules = member["modules"]
-    off = [each for each in installed() if not each.always_on and not each.routes]
+    # Consul's component runs on every member, but its declarations are all that it needs there.
+    off = [each for each in installed() if not each.always_on or each.name == "consul"]
     assert len(off) >= 6
     for each in off:
         loaded = {name for name in modules if name.startswith(f"{each.package}.")}
@@ -76,11 +87,87 @@ def resolve(member: dict[str, Any], name: str) -> dns.message.Message:
     return dns.query.udp(dns.message.make_query(name, "A"), host, 10, int(port))
 
 
-def test_dns_works_without_the_extensions(tmp_path: Path) -> None:
-    (tmp_path / "kvstore").mkdir()
-    for path in Path(kvstore.__file__).parent.iterdir():
+def install(directory: Path, *extensions: str) -> None:
+    """Links the core into a directory, with only these extensions."""
+    source, target = Path(kvstore.__file__).parent, directory / "kvstore"
+    target.mkdir()
+    for path in source.iterdir():
         if path.name != "extensions":
-            (tmp_path / "kvstore" / path.name).symlink_to(path)
+            (target / path.name).symlink_to(path)
+    if extensions:
+        (target / "extensions").mkdir()
+        for name in ("__init__.py", *extensions):
+            (target / "extensions" / name).symlink_to(source / "extensions" / name)
+
+
+def fetch(url: str) -> str:
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url) as response:
+        return str(response.read().decode())
+
+
+ALONE = {
+    "audit": ("--audit-log=audit.log", "{http}/metrics", "kvstore_audit_"),
+    "backups": ("--backup-destination=backups", "{http}/metrics", "kvstore_backup_age_seconds"),
+    "consul": ("--listen-consul={own}", "{own}/v1/catalog/datacenters", "dc1"),
+    "doctor": ("", "{http}/health", "true"),
+    "eureka": ("--listen-eureka={own}", "{own}/eureka/apps", "applications"),
+    "mesh": ("", "{http}/metrics", "kvstore_xds_clients"),
+    "tracing": (
+        "--enable-distributed-tracing --distributed-tracing-address={address}",
+        "{http}/metrics",
+        "kvstore_trac",
+    ),
+    "ui": ("", "{http}/api/v1/cluster", '"backup":null'),
+    "zookeeper": ("--listen-zookeeper={address}", "{http}/metrics", "kvstore_zookeeper_"),
+}
+"""The flags that turn each extension on, and a URL with a text that its response must have."""
+
+
+@pytest.mark.parametrize("name", [each.name for each in installed()])
+def test_an_extension_runs_with_all_others_deleted(tmp_path: Path, name: str) -> None:
+    install(tmp_path, name)
+    (port,) = free_ports(1)
+    own = {"address": f"127.0.0.1:{port}", "own": f"http://127.0.0.1:{port}"}
+    flags, url, text = ALONE[name]
+    with serving(tmp_path, "--listen-dns=127.0.0.1:0", *flags.format(**own).split()) as member:
+        modules = [each for each in member["modules"] if each.startswith("kvstore.extensions.")]
+        assert {each.split(".")[2] for each in modules} == {name}
+        assert text in fetch(url.format(http=member["http"], **own))
+        if name == "doctor":
+            with Client(member["endpoint"]) as client:
+                report = Unary.of(ReportRequest(metrics=True), Effect.READ, as_is)
+                assert "etcd_server_has_leader" in client.call(report).metrics
+
+
+def test_the_documented_extension_works(tmp_path: Path) -> None:
+    install(tmp_path)
+    page = Path(__file__).parents[3] / "docs/internals/extending.md"
+    files = re.findall(r"```python\n# (kvstore/extensions/\S+)\n(.*?)```", page.read_text(), re.S)
+    for name, code in (*files, ("kvstore/extensions/__init__.py", 'NAMES = ("hello",)')):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(code)
+    own = f"http://127.0.0.1:{free_ports(1)[0]}"
+    with serving(tmp_path, f"--listen-hello={own}") as member, Client(member["endpoint"]) as client:
+        client.put("/hello/world", "Hello, world")
+        assert fetch(f"{own}/world") == "Hello, world"
+        assert "\nkvstore_hello_greetings 1" in fetch(f"{member['http']}/metrics")
+        with pytest.raises(urllib.error.HTTPError, match="404") as missing:
+            fetch(f"{own}/moon")
+        missing.value.close()
+        command = [
+            sys.executable,
+            "-c",
+            SERVE,
+            f"--endpoints={member['endpoint']}",
+            "hello",
+            "world",
+        ]
+        printed = subprocess.check_output(command, cwd=tmp_path, env=environment_in(tmp_path))
+        assert printed == b"Hello, world\n"
+
+
+def test_dns_works_without_the_extensions(tmp_path: Path) -> None:
+    install(tmp_path)
     with serving(tmp_path, "--listen-dns=127.0.0.1:0") as member:
         assert "kvstore.extensions" not in member["modules"]
         with (

@@ -10,12 +10,12 @@ import json
 from collections.abc import Iterable
 from typing import Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.errors import INVALID_AUTH_TOKEN, REQUEST_TOO_LARGE, Code, EtcdError
 from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.keys import ROOT, key_text, prefix_end
 from kvstore.extensions.consul.model.services import service_name_of, service_of
 from kvstore.extensions.consul.storage import kv_prefix
-from kvstore.frontends.http.context import ServerContext
 from kvstore.model.fields import DEFAULT_NAMESPACE
 from kvstore.model.instances import Instance
 from kvstore.model.names import SERVICES_PREFIX
@@ -76,7 +76,7 @@ def is_instance_visible(rules: RuleSet | None, instance: Instance) -> bool:
 class Authorizer:
     """Authorizes the request that the current task is handling."""
 
-    def __init__(self, context: ServerContext) -> None:
+    def __init__(self, context: Unconverted) -> None:
         self._member = context.member
         prefixes = kv_prefix(context), ROOT, _SERVICES
         self._scope = tuple((each, prefix_end(each)) for each in prefixes)

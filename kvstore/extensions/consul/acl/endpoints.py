@@ -7,6 +7,7 @@ from http import HTTPStatus
 from typing import Final
 from uuid import NAMESPACE_URL, uuid5
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.audit_notes import note, note_kind
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import ANONYMOUS_ID, Authorizer
@@ -29,7 +30,6 @@ from kvstore.extensions.consul.model.keys import EVENTS, QUERIES, prefix_end
 from kvstore.extensions.consul.model.services import instance_of
 from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.frontends.http.wait import Wait, WaitEnd
 from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
@@ -50,7 +50,7 @@ _TOPIC: Final = "acl"
 class AclEndpoints:
     """Endpoints that manage tokens, roles and policies."""
 
-    def __init__(self, context: ServerContext, view: ConsulView) -> None:
+    def __init__(self, context: Unconverted, view: ConsulView) -> None:
         self._context, self._view = context, view
         self._users = context.member.users
         self._authorizer = Authorizer(context)

@@ -14,6 +14,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.memory import MEMORY
 from kvstore.base.parsing import fast_json
 from kvstore.extensions.consul import limits
@@ -51,7 +52,6 @@ from kvstore.extensions.consul.http.response import ConsulResult, SharedBody, js
 from kvstore.extensions.consul.http.row_filter import RowFilter
 from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.services import service_id_of
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.response import ReadBarrier
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.frontends.http.wait import Wait, WaitEnd
@@ -156,7 +156,7 @@ def _sized(body: SharedBody) -> tuple[SharedBody, int]:
 class ServiceReader:
     """Instance lookup and response caching shared by all service endpoints."""
 
-    def __init__(self, context: ServerContext, view: ConsulView) -> None:
+    def __init__(self, context: Unconverted, view: ConsulView) -> None:
         self._context = context
         self.datacenter = context.datacenter
         self.view = view

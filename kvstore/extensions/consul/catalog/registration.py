@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial, reduce
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.audit_notes import note
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.consul.acl.access import Authorizer
@@ -46,7 +47,6 @@ from kvstore.extensions.consul.model.services import (
     with_overridden_tags,
 )
 from kvstore.extensions.consul.snapshot.state import is_consul_copy, is_consul_registration
-from kvstore.frontends.http.context import ServerContext
 from kvstore.model.checks.addresses import is_host
 from kvstore.model.fields import InstanceName
 from kvstore.model.instances import Instance, check, encode
@@ -76,7 +76,7 @@ async def write_or_shorten[V, T](
 class Registrar:
     """Performs registry writes for one member's Consul clients."""
 
-    def __init__(self, context: ServerContext, view: ConsulView) -> None:
+    def __init__(self, context: Unconverted, view: ConsulView) -> None:
         self._member = context.member
         self._registry = context.registry
         self._writes = context.registry.writes

@@ -19,6 +19,7 @@ import logging
 from collections.abc import Iterable
 from functools import partial
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.tasks import wait_event
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
@@ -36,7 +37,6 @@ from kvstore.extensions.consul.checks.states import (
 from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.sessions.checks import SessionChecks
 from kvstore.extensions.consul.storage import Leases
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import Instance
 from kvstore.model.names import ValidationError
@@ -49,7 +49,7 @@ from kvstore.store.statemachine.auth.principal import MEMBER
 _LOG = logging.getLogger(__name__)
 
 
-async def run_without_api(context: ServerContext) -> None:
+async def run_without_api(context: Unconverted) -> None:
     """Expires checks, and invalidates the sessions that depend on them, until canceled."""
     view = ConsulView(context.member, context.registry.catalog)
     reaper = CheckReaper(context, view, Registrar(context, view), has_api=False)
@@ -69,7 +69,7 @@ class CheckReaper:
     """Background task that expires checks on one member."""
 
     def __init__(
-        self, context: ServerContext, view: ConsulView, registrar: Registrar, has_api: bool = True
+        self, context: Unconverted, view: ConsulView, registrar: Registrar, has_api: bool = True
     ) -> None:
         self._has_api = has_api
         """Only members with the API fail nodes. While they are all down, no local agent can send

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.frontends.dns.dependencies import CombinedDependency, Dependency
+from kvstore.frontends.dns.dependencies import CombinedDependency, Dependency, Tables
 from kvstore.model.names import NODES_PREFIX
-from kvstore.registry.catalog import Catalog
 
 NODE_BYTES: Final = 20
 """Approximate memory for each node that an answer depends on."""
@@ -17,7 +16,7 @@ class NodesDependency(CombinedDependency):
 
     __slots__ = ()
 
-    def version(self, catalog: Catalog) -> int:
+    def version(self, catalog: Tables) -> int:
         return catalog.table(NODES_PREFIX).version
 
 
@@ -34,7 +33,7 @@ class NamedNodesDependency(CombinedDependency):
         self._checked_at: int | None = None
         self._version = 0
 
-    def version(self, catalog: Catalog) -> int:
+    def version(self, catalog: Tables) -> int:
         """Returns a number that increases if one of the records has changed since the last call."""
         if self._checked_at != catalog.table(NODES_PREFIX).version:
             self._checked_at = catalog.table(NODES_PREFIX).version

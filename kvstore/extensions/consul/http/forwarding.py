@@ -11,6 +11,7 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import unquote
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.audit_notes import note
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.federation.connection import BadResponseError, Connection
@@ -19,7 +20,6 @@ from kvstore.extensions.consul.federation.remote import DatacenterUnreachableErr
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response
 
@@ -52,7 +52,7 @@ class WrongDatacenterError(Exception):
 class DatacenterForwarder:
     """Forwards requests to other datacenters."""
 
-    def __init__(self, context: ServerContext) -> None:
+    def __init__(self, context: Unconverted) -> None:
         self._own = context.datacenter
         self._datacenters = context.parts.get(Datacenters)
         self._remotes: Mapping[str, RemoteDatacenter] = (

@@ -10,6 +10,7 @@ from functools import lru_cache, partial
 from http import HTTPStatus
 from typing import Any, Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.audit_notes import note_body
 from kvstore.base.memory import SMALL_BYTES
 from kvstore.base.network.origins import address_of
@@ -25,7 +26,6 @@ from kvstore.frontends.http.bodies import (
     parse_body,
     read_body,
 )
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.headers import parse_unsigned
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import ReadBarrier
@@ -256,7 +256,7 @@ def _with_jitter(seconds: float) -> float:
     return seconds * (1 + random.random() / limits.WAIT_JITTER_DIVISOR)
 
 
-def agent_of(req: ConsulRequest, context: ServerContext) -> str:
+def agent_of(req: ConsulRequest, context: Unconverted) -> str:
     """Returns the name of the client's implicit agent node, which is the client's address."""
     return req.client or context.host or "127.0.0.1"
 

@@ -15,6 +15,13 @@ from http import HTTPStatus
 from typing import Final, Protocol
 from urllib.parse import unquote
 
+from kvstore.api.authenticated_api import (
+    Access,
+    AuthenticatedApi,
+    AuthenticatedRequest,
+    Route,
+)
+from kvstore.api.unconverted import Unconverted
 from kvstore.errors import LEADER_CHANGED, TIMEOUT, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import SECRET_HEADER, NameReservedError
@@ -31,14 +38,7 @@ from kvstore.extensions.consul.http.response import (
     to_api_error,
 )
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.authenticated_api import (
-    Access,
-    AuthenticatedApi,
-    AuthenticatedRequest,
-    Route,
-)
 from kvstore.frontends.http.bodies import BodyTooLargeError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response, text_response
 from kvstore.frontends.http.wait import Wait
@@ -65,9 +65,10 @@ class Router(AuthenticatedApi):
     """Dispatches requests to handlers and builds the responses."""
 
     def __init__(
-        self, context: ServerContext, groups: Iterable[RouteGroup], blocked_reads: BlockedReads
+        self, context: Unconverted, groups: Iterable[RouteGroup], blocked_reads: BlockedReads
     ) -> None:
-        super().__init__(context)
+        super().__init__(context.new)
+        self._authenticator = context.authenticator
         self._member = context.member
         self._require_user = context.authenticator.require_user
         self._registry: RegistryService = context.registry

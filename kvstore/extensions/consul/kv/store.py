@@ -21,6 +21,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.audit_notes import CURRENT, note_change, note_error, note_kind
 from kvstore.base.protobuf_wire import bytes_field, int_field, varint
 from kvstore.base.result_meter import ResultMeter, reserve_for_task
@@ -74,7 +75,6 @@ from kvstore.extensions.consul.storage import (
 )
 from kvstore.frontends.grpc.validation import put_cost
 from kvstore.frontends.http.authentication import HttpAuthenticator
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import run_sliced, time_sliced
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -126,7 +126,7 @@ class ExtraOperations(Protocol):
 class KeyStore:
     """Access to Consul KV entries on one member."""
 
-    def __init__(self, context: ServerContext, delays: LockDelays) -> None:
+    def __init__(self, context: Unconverted, delays: LockDelays) -> None:
         self._member = context.member
         self._writes: WritePath = context.registry.writes
         self._authenticator: HttpAuthenticator = context.authenticator

@@ -21,6 +21,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.errors import COMPACTED, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import rules_of
@@ -28,7 +29,6 @@ from kvstore.extensions.consul.http.consistency import confirm_read, may_be_stal
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, SharedBody
 from kvstore.extensions.consul.storage import Ranges, read_ranges, responses
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.response import ReadBarrier
 from kvstore.frontends.http.wait import Unsubscribe, Wait, WaitEnd, Wake
 from kvstore.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
@@ -81,7 +81,7 @@ class _Scope:
 class KeyWatches:
     """Serves one member's blocking queries on keys."""
 
-    def __init__(self, context: ServerContext) -> None:
+    def __init__(self, context: Unconverted) -> None:
         self._member = context.member
         self._authenticator = context.authenticator
         self._cache = context.registry.catalog.responses

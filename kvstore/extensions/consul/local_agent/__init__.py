@@ -49,7 +49,7 @@ from kvstore.extensions.consul.local_agent.members import (
 from kvstore.extensions.consul.local_agent.state import TOKEN_KINDS, LocalState
 from kvstore.extensions.consul.local_agent.sync import CatalogSync, Tokens
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.authenticated_api import application_of
+from kvstore.frontends.http.cross_origin import application_of
 from kvstore.frontends.http.server import HttpServer
 from kvstore.model.addresses import is_wildcard
 from kvstore.model.checks.probes import Prober

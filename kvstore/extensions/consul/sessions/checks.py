@@ -17,6 +17,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import ALIVE
@@ -24,7 +25,6 @@ from kvstore.extensions.consul.catalog.view import ConsulView, topic_of
 from kvstore.extensions.consul.checks.states import checks_of
 from kvstore.extensions.consul.storage import Leases
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.member.indexes.key_change import KeyChange, StoredKey
 from kvstore.store.statemachine.auth.principal import MEMBER
@@ -54,7 +54,7 @@ def _depends_on_catalog(session: Session) -> bool:
 class SessionChecks:
     """Ties sessions to the catalog on one member. `run` is its background task."""
 
-    def __init__(self, context: ServerContext, view: ConsulView, leases: Leases) -> None:
+    def __init__(self, context: Unconverted, view: ConsulView, leases: Leases) -> None:
         self._member = context.member
         self._catalog = context.registry.catalog
         self._view = view

@@ -8,6 +8,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.audit_notes import note_kind
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.parsing.go_values import BadValueError, parse_duration
@@ -24,7 +25,6 @@ from kvstore.extensions.consul.sessions.checks import SessionChecks
 from kvstore.extensions.consul.storage import Leases, Ranges, read_listing, read_values
 from kvstore.frontends.grpc.keys import put_op
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.frontends.http.wait import Wait
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
@@ -58,7 +58,7 @@ class SessionEndpoints:
 
     def __init__(
         self,
-        context: ServerContext,
+        context: Unconverted,
         watches: KeyWatches,
         leases: Leases,
         checks: SessionChecks,

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.audit_events import READ
 from kvstore.base.audit_notes import note_kind
 from kvstore.base.tasks import shielded
@@ -30,7 +31,6 @@ from kvstore.extensions.consul.snapshot.restore import Records, Restore
 from kvstore.extensions.consul.snapshot.state import StateReader, validate
 from kvstore.extensions.consul.storage import kv_prefix
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.names import ValidationError
 from kvstore.store.statemachine.auth.acl import Access
@@ -41,7 +41,7 @@ _LOG = logging.getLogger(__name__)
 class SnapshotEndpoints:
     """Saves and restores snapshots, one at a time, because each is held in memory."""
 
-    def __init__(self, context: ServerContext, node_keys: NodeKeys) -> None:
+    def __init__(self, context: Unconverted, node_keys: NodeKeys) -> None:
         self._context = context
         self._member = context.member
         self._node_keys = node_keys

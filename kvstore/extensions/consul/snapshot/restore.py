@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
 from kvstore.extensions.consul.checks.states import (
@@ -34,7 +35,6 @@ from kvstore.extensions.consul.snapshot.state import (
 )
 from kvstore.extensions.consul.storage import kv_prefix, unchanged_since, write
 from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import Instance, Reason, encode_stored
 from kvstore.model.names import ValidationError, instance_key, node_key
@@ -68,7 +68,7 @@ class _Change(NamedTuple):
 class Restore:
     """One restore. Call `plan`, then `apply`."""
 
-    def __init__(self, context: ServerContext, node_keys: NodeKeys) -> None:
+    def __init__(self, context: Unconverted, node_keys: NodeKeys) -> None:
         self._member = context.member
         self._catalog = context.registry.catalog
         self._writes = context.registry.writes

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
+from kvstore.api.unconverted import Unconverted
 from kvstore.base.timestamps import format_time
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.proxies import Proxy
@@ -31,7 +32,6 @@ from kvstore.extensions.ui.schemas import (
     string_up_to,
     with_fields,
 )
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.response import Response
 from kvstore.model.fields import ServiceName
 from kvstore.pb import gateway_pb2
@@ -88,7 +88,7 @@ class MeshHandlers(HandlerGroup):
         ),
     )
 
-    def __init__(self, context: ServerContext) -> None:
+    def __init__(self, context: Unconverted) -> None:
         super().__init__(context)
         mesh = context.parts.get(MeshComponents)
         self._proxies = None if mesh is None else mesh.proxies

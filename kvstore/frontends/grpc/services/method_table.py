@@ -38,7 +38,7 @@ class _Service(Protocol):
 
 
 class Parts:
-    """The objects that extensions share with each other and with the core, by class."""
+    """The objects that extensions share with their contributions, by class."""
 
     def __init__(self, *parts: object) -> None:
         self._by_class = {type(each): each for each in parts}

@@ -29,7 +29,7 @@ _NO_KEYS: Final = EtcdError(
 )
 
 
-class _EncryptedStore(Protocol):
+class EncryptedStore(Protocol):
     """Other data that is encrypted with the same keys as the secrets."""
 
     async def reseal(self) -> int: ...
@@ -46,7 +46,7 @@ class SecretService(GrpcService):
     ) -> None:
         super().__init__(member, interceptors)
         self.cipher = cipher
-        self.others: list[_EncryptedStore] = []
+        self.others: list[EncryptedStore] = []
         """Further records encrypted with the same keys, which Reseal also re-encrypts."""
 
     async def _require_cipher(self) -> SecretCipher:

@@ -148,7 +148,9 @@ def in_chunks(chunk: int) -> Pack[tuple[bytes, int]]:
     return pack
 
 
-class _MarkRecorder(Protocol):
+class TimeMarkSource(Protocol):
+    """The record of which revision was current at which time."""
+
     def now_ms(self) -> int: ...
     def record(self, complete_ms: int) -> None: ...
     def packed(self) -> bytes: ...
@@ -174,9 +176,9 @@ class Backups:
     def __init__(self, runtime: _Runtime) -> None:
         self._runtime = runtime
         self._in_progress = 0
-        self._time_marks: _MarkRecorder | None = None
+        self._time_marks: TimeMarkSource | None = None
 
-    def include_time_marks(self, recorder: _MarkRecorder) -> None:
+    def include_time_marks(self, recorder: TimeMarkSource) -> None:
         """Makes all later backups include the time marks of `recorder`."""
         self._time_marks = recorder
 

@@ -25,7 +25,6 @@ from kvstore.extensions.audit.http_requests import describe
 from kvstore.extensions.audit.log import DENIALS_PER_SECOND, AuditLog, PrefixFilter, encode_fields
 from kvstore.extensions.audit.rpc_rules import AUDIT_RULES
 from kvstore.extensions.audit.rpcs import install_auditing, keys_and_leases, revisions
-from kvstore.frontends.grpc.authentication import LoginNotAppliedError
 from kvstore.frontends.grpc.authorization import RULES
 from kvstore.frontends.grpc.call import MethodTable, UnaryMethod
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
@@ -366,11 +365,11 @@ def test_invalid_flags(flags: str, message: str) -> None:
 
 def test_traced_call_that_waited_for_its_login_has_a_user(tmp_path: Path) -> None:
     """Tracing hands the interceptors a proxy, so the audited call never gets a principal."""
-    authenticator = Mock()
-    authenticator.find.side_effect = [LoginNotAppliedError(), Principal(AuthMethod.LOGIN, "bob")]
+    access = Mock()
+    access.identify.side_effect = [None, Principal(AuthMethod.LOGIN, "bob")]
     table, audit = MethodTable(), AuditLog(AuditSettings(tmp_path / "log"), "m")
     table.unary("/etcdserverpb.KV/Put", lambda _: b"\n\x02\x18\x02")
-    install_auditing(table, authenticator, audit)
+    install_auditing(Mock(rpc_methods=lambda: table), access, audit)
     (method,) = table
     assert isinstance(method, UnaryMethod)
 

@@ -12,7 +12,6 @@ import pytest
 
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
-from kvstore.frontends.grpc.services.method_table import Parts
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends, http_frontends
 from tests.support.time_limits import until_async
@@ -37,11 +36,10 @@ async def test_two_clusters(tmp_path: Path) -> None:
     async with http_frontends(tmp_path / "dc2", make_app, datacenter="dc2") as far:
         urls = {"dc2": tuple(far.urls.values())}
         datacenters = Datacenters(DatacentersSettings("dc1", urls, ("dc2",)))
-        async with http_frontends(tmp_path / "dc1", make_app, parts=Parts(datacenters)) as near:
+        async with http_frontends(tmp_path / "dc1", make_app, shared=[datacenters]) as near:
             await register(far, "10.2.0.1", Tags=["blue"])
-            (here,) = near.world.registries.values()
             try:
-                async with serving_dns(here, datacenters) as client:
+                async with serving_dns(near.apis["a"].context) as client:
                     await by_http(near, far)
                     await by_dns(near, far, client)
             finally:

@@ -13,13 +13,13 @@ from typing import Any, cast
 
 import pytest
 
+from kvstore.api.registry import RegistryApi
 from kvstore.extensions.eureka.formats import JSON
 from kvstore.extensions.eureka.lists import ListCache, ListVariant
 from kvstore.extensions.eureka.registry_view import WINDOW_S, ChangeTracker
 from kvstore.model.instances import Instance, Reason, Status, encode
 from kvstore.model.names import InstanceName
 from kvstore.registry.catalog import (
-    Catalog,
     CatalogEntry,
     Delta,
     Service,
@@ -68,9 +68,9 @@ class FakeCatalog(FollowedCatalog):
 
     def start(self) -> ListCache:
         """Returns the list cache of a newly started member."""
-        catalog = cast("Catalog", self)
+        registry = cast("RegistryApi", self)
         self.responses = ResponseCache()
-        return ListCache(catalog, ChangeTracker(catalog, self.clock), self.clock)
+        return ListCache(registry, ChangeTracker(registry, self.clock), self.clock)
 
     @property
     def expected(self) -> dict[tuple[str, str], str]:

@@ -9,8 +9,9 @@ from typing import Any
 import dns.message
 import dns.rrset
 
+from kvstore.api.dns_names import DnsNames
 from kvstore.extensions.consul.dns import add_zone
-from kvstore.extensions.mesh.dns import serving_names
+from kvstore.extensions.mesh.dns import add_names
 from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.name_sources import Deferred
 from kvstore.frontends.dns.responder import Responder
@@ -119,6 +120,12 @@ class FakeCatalog(FollowedCatalog):
         )
 
 
+def names_of(responder: Responder) -> DnsNames:
+    """Returns what extensions use to add names to a responder that has no server."""
+    server: Any = SimpleNamespace(settings=responder._settings, responder=responder)
+    return DnsNames(server)
+
+
 class ResponderHarness:
     """A responder with Consul's and the mesh's names, backed by a fake catalog. Background jobs run
     only on request."""
@@ -132,10 +139,9 @@ class ResponderHarness:
             more.get("zone", "kv.local"), **{k: more[k] for k in more if k != "zone"}
         )
         self.responder = Responder(created, catalog, self.jobs.append, self.counts)  # type: ignore[arg-type]
-        add_zone(self.responder, created)
-        server: Any = SimpleNamespace(settings=created, responder=self.responder)
-        context: Any = SimpleNamespace(registry=SimpleNamespace(catalog=catalog))
-        serving_names(server, context)
+        names = names_of(self.responder)
+        add_zone(names)
+        add_names(names, catalog)  # type: ignore[arg-type]
         self.responder.start()
         self.work()
 

@@ -118,7 +118,7 @@ async def test_audit_events(tmp_path):
 
     def audited_app(context):
         app = make_app(context)
-        audit = audit_middleware(log, context.authenticator._authenticator)
+        audit = audit_middleware(log, context.access)
         return replace(app, middlewares=[*app.middlewares, audit])
 
     async with secured_cluster(tmp_path, audited_app) as cluster:

@@ -30,7 +30,7 @@ from tests.support.consul.fake import FakeConsul, fake_consul, unreachable_url
 from tests.support.event_loops import on_loop
 from tests.support.ports import free_ports
 from tests.support.time_limits import until_async
-from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance
+from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance, names_of
 from tests.unit.frontends.dns.test_authorization import users
 from tests.unit.frontends.dns.test_server import DnsClient
 
@@ -42,7 +42,7 @@ OURS = "payment.default.svc.kv.local"
 def enable_remote(responder: Responder, datacenters: Datacenters, cache: RemoteCache) -> None:
     may_read = responder.authorized_catalog.may_read
     responder.remote = RemoteAnswerBuilder(responder._settings, datacenters, cache, may_read)
-    add_zone(responder, responder._settings, cache.remotes)
+    add_zone(names_of(responder), cache.remotes)
 
 
 class RemoteHarness(ResponderHarness):

@@ -5,19 +5,17 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import dns.rcode
 
-from kvstore.base.metrics import Metrics
+from kvstore.api.context import ExtensionContext
+from kvstore.api.dns_names import DnsNames
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.dns import serving_names
 from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import make_settings
-from kvstore.frontends.grpc.services.method_table import Parts
-from kvstore.registry.registry import Registry
 from kvstore.server.binding import bind_dns
 from kvstore.server.urls import ListenUrl
 from tests.support.consul.fake import fake_consul
@@ -57,17 +55,11 @@ class HttpAndDnsClient(ConsulClient):
 
 
 @asynccontextmanager
-async def serving_dns(
-    registry: Registry, datacenters: Datacenters | None, **more: Any
-) -> AsyncIterator[DnsClient]:
+async def serving_dns(context: ExtensionContext, **more: Any) -> AsyncIterator[DnsClient]:
     """Runs a DNS server with Consul's names."""
     settings = make_settings("kv.local", ttl_s=5, consul_domain="consul", **more)
-    server = DnsServer(settings, registry.catalog)
-    api = SimpleNamespace(parts=Parts(datacenters))
-    context: Any = SimpleNamespace(
-        member=registry.member, registry=registry, host="", api=api, metrics=Metrics()
-    )
-    async with serving_names(server, context):
+    server = DnsServer(settings, context.registry._catalog)
+    async with serving_names(DnsNames(server), context):
         bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
         await server.start(bound.udp, bound.tcp)
         try:
@@ -82,10 +74,9 @@ async def serving_dns(
 async def serving(
     directory: Path, datacenters: Datacenters | None = None, **more: Any
 ) -> AsyncIterator[HttpAndDnsClient]:
-    async with http_frontends(directory, make_app, parts=Parts(datacenters)) as frontends:
-        (registry,) = frontends.world.registries.values()
+    async with http_frontends(directory, make_app, shared=[datacenters]) as frontends:
         both = HttpAndDnsClient(frontends)
-        async with serving_dns(registry, datacenters, **more) as both.dns_client:
+        async with serving_dns(frontends.apis["a"].context, **more) as both.dns_client:
             yield both
 
 

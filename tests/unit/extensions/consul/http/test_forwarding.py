@@ -15,7 +15,6 @@ from yarl import URL
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
 from kvstore.extensions.consul.http.forwarding import FORWARDED_BY_HEADER
-from kvstore.frontends.grpc.services.method_table import Parts
 from tests.support.consul.fake import FakeConsul, fake_consul, unreachable_url
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends, http_frontends
@@ -31,7 +30,7 @@ async def two(tmp_path: Path) -> AsyncIterator[tuple[Frontends, FakeConsul, Data
         async with fake_consul() as there:
             urls = {"dc3": (away,), "dc2": (there.url,)}
             datacenters = Datacenters(DatacentersSettings("dc1", urls))
-            async with http_frontends(tmp_path, make_app, parts=Parts(datacenters)) as here:
+            async with http_frontends(tmp_path, make_app, shared=[datacenters]) as here:
                 try:
                     yield here, there, datacenters
                 finally:
@@ -125,7 +124,7 @@ async def test_truncated_response_is_not_relayed_as_complete(tmp_path: Path) -> 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     datacenters = Datacenters(DatacentersSettings("dc1", {"dc2": (url,)}))
-    async with http_frontends(tmp_path, make_app, parts=Parts(datacenters)) as here:
+    async with http_frontends(tmp_path, make_app, shared=[datacenters]) as here:
         with pytest.raises(aiohttp.ClientError):
             await here.get(f"{WEB}?dc=dc2")
     await datacenters.close()

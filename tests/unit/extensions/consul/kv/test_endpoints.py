@@ -14,7 +14,6 @@ from kvstore.base.memory import MEMORY
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.flags import ConsulSettings
-from kvstore.frontends.grpc.services.method_table import Parts
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends, http_frontends
 from tests.support.memory import limit_share
@@ -159,7 +158,7 @@ async def test_keys_of_any_characters(tmp_path: Path) -> None:
 @on_loop
 async def test_keys_are_shared_with_etcd_api(tmp_path: Path) -> None:
     async with http_frontends(
-        tmp_path, make_app, parts=Parts(ConsulSettings(b"/elsewhere/"))
+        tmp_path, make_app, shared=[ConsulSettings(b"/elsewhere/")]
     ) as frontends:
         node = next(iter(frontends.world.nodes.by_name.values()))
         assert await write(frontends, "app/db?flags=3")

@@ -22,6 +22,7 @@ from kvstore.store.storage.errors import NoSpaceError
 from kvstore.store.storage.layout import Layout, StoreMark, StoreTrust
 from raft.config import Config
 from tests.support.event_loops import in_real_time, on_loop
+from tests.support.in_process.apis import context_of
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.store.member.data.test_repair import delete_log, restart
@@ -224,7 +225,7 @@ async def test_a_scheduled_backup_leaves_reserved_space_alone(
         await fill_store(node)
         await keep_one_snapshot(node)
         disk.leave(node.config.data_dir, 8 * MIB)
-        jobs = BackupJobs(node, BackupSettings(str(tmp_path / "backups"), 60, 0, 0, 60))
+        jobs = BackupJobs(context_of(node), BackupSettings(str(tmp_path / "backups"), 60, 0, 0, 60))
         with await space.reserve("a test", 5 * MIB), pytest.raises(EtcdError, match="a backup"):
             await jobs.save()
         assert (await jobs.save())[1] == node.revision and not space.account.reservations

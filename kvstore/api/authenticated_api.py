@@ -9,21 +9,21 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple, final
 
-from kvstore.base.network.origins import READ_METHODS, OriginPolicy
+from kvstore.api.access import AccessApi
+from kvstore.api.context import ExtensionContext
+from kvstore.base.network.origins import READ_METHODS
 from kvstore.frontends.http.api_base import HttpApi
-from kvstore.frontends.http.application import Application
-from kvstore.frontends.http.authentication import HttpAuthenticator, LoginCache
+from kvstore.frontends.http.application import Application, AuthenticatedApplication
 from kvstore.frontends.http.bodies import read_body
-from kvstore.frontends.http.context import ServerContext
 from kvstore.frontends.http.cross_origin import origin_check
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response
 from kvstore.frontends.http.wait import Wait
-from kvstore.store.member.users import UserPermissions
+from kvstore.registry.authorization import PRINCIPAL
+from kvstore.store.statemachine.auth.permissions import UserPermissions
 
 
 class Access(Enum):
@@ -44,11 +44,14 @@ class AuthenticatedRequest(NamedTuple):
     token: str
     permissions: UserPermissions | None
     """None if the client is unrestricted or the route is open."""
-    authenticator: HttpAuthenticator
+    access: AccessApi
 
     async def body(self, max_bytes: int) -> bytes:
         """Returns the body, which only a user may make large. Raises `BodyTooLargeError`."""
-        return await read_body(self.request, max_bytes, self.authenticator.require_user)
+        return await read_body(self.request, max_bytes, self._require_user)
+
+    def _require_user(self) -> None:
+        self.access.require_user(PRINCIPAL.get())
 
 
 class Route(NamedTuple):
@@ -60,20 +63,14 @@ class Route(NamedTuple):
     """A token from a source that is specific to the API, such as a cookie."""
 
 
-@dataclass(frozen=True)
-class AuthenticatedApplication(Application):
-    """An application whose only handler is that of an `AuthenticatedApi`."""
-
-
 class AuthenticatedApi(HttpApi):
     """An HTTP API of a member. Subclasses implement `_route` and `_error_response`."""
 
-    def __init__(self, context: ServerContext) -> None:
-        self.users = context.member.users
-        self._authenticator = context.authenticator
-        self._logins = LoginCache(context.authenticator, context.calls)
-        self._origin_policy = context.origin_policy
-        self._cache = context.registry.catalog.responses
+    def __init__(self, context: ExtensionContext) -> None:
+        self._access = context.access
+        self._auth_source = context.access
+        self._origin_policy = context.serve.origin_policy
+        self._cache = context.registry.responses
 
     def application(
         self, lifespan: Callable[[], AbstractAsyncContextManager[object]] = nullcontext
@@ -84,7 +81,7 @@ class AuthenticatedApi(HttpApi):
 
     def _requires_login(self) -> bool:
         """Returns whether a client without credentials gets no stored data."""
-        return self._authenticator.enabled
+        return self._access.enabled
 
     @abstractmethod
     def _route(self, request: Request) -> Route | Response:
@@ -101,23 +98,18 @@ class AuthenticatedApi(HttpApi):
         route = self._route(request)
         if not isinstance(route, Route):
             return route
-        handler, access, token = route
+        handler, admitted, token = route
         if request.method not in READ_METHODS:
-            self._check_write(request, access)
-        authenticator = self._authenticator
-        if access is Access.ACL:
-            permissions = await authenticator.authenticate(request, token, acl=True)
-        elif access is Access.OPEN:
+            self._check_write(request, admitted)
+        access = self._access
+        if admitted is Access.ACL:
+            permissions = await access.authenticate(request, token, acl=True)
+        elif admitted is Access.OPEN:
             token, permissions = "", None
             # Even a public response can tell whether authentication is enabled.
-            was_enabled = authenticator.enabled
-            request.is_authorized = lambda: authenticator.enabled == was_enabled
+            was_enabled = access.enabled
+            request.is_authorized = lambda: access.enabled == was_enabled
         else:
-            token = await self._logins.token(request, token)
-            permissions = authenticator.permissions()
-        return await handler(AuthenticatedRequest(request, token, permissions, authenticator))
-
-
-def application_of(api: HttpApi, policy: OriginPolicy) -> Application:
-    """Returns an application that passes every request that `policy` allows to `api`."""
-    return Application(api.handle, (origin_check(policy),))
+            token = await access.authenticate_user(request, token)
+            permissions = access.current_permissions()
+        return await handler(AuthenticatedRequest(request, token, permissions, access))

@@ -1,0 +1,40 @@
+"""The one object that an extension receives from the running member."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from kvstore.api.access import AccessApi
+    from kvstore.api.member import MemberApi
+    from kvstore.api.registry import RegistryApi
+    from kvstore.api.serve import ServeApi
+    from kvstore.api.store import StoreApi
+
+
+@dataclass(frozen=True, slots=True)
+class ExtensionContext:
+    """Everything that an extension can do in a running member.
+
+    An extension passes it, or the parts that they need, to its handlers and its background work.
+    """
+
+    store: StoreApi
+    """Keys and leases."""
+    registry: RegistryApi
+    """Service instances."""
+    access: AccessApi
+    """Authentication, permissions and the audit log."""
+    serve: ServeApi
+    """HTTP APIs, RPCs, DNS names, TCP listeners and middlewares."""
+    member: MemberApi
+    """Identity, time, leadership, peers, background tasks and metrics."""
+
+
+type Component = Callable[[ExtensionContext], AbstractAsyncContextManager[None] | None]
+"""An extension's part of a member. It is called before any client port opens, and adds what it
+serves. A context manager that it returns is exited last, while the member still runs. Raises
+ServerStopError."""
