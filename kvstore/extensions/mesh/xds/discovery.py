@@ -136,7 +136,8 @@ class XdsServer:
         catalog calls this during an update."""
         names = {delta.name.of for delta in deltas}
         subscribed = {name for name in names if self.cache.has_dependents(name)}
-        self.cache.services_changed(names, self._outlines.changed(deltas, subscribed))
+        outlines = self._outlines.changed(deltas, subscribed, is_behind=self.is_behind)
+        self.cache.services_changed(names, outlines)
         self.schedule()
 
     def _vacant_changed(self, names: Collection[ServiceName]) -> None:
@@ -311,16 +312,24 @@ class _Outlines:
         """The distinct outlines, oldest first, because the oldest instance decides a conflict."""
 
     def changed(
-        self, deltas: Sequence[Delta], subscribed: Container[ServiceName]
+        self, deltas: Sequence[Delta], subscribed: Container[ServiceName], *, is_behind: bool
     ) -> set[ServiceName]:
-        """Returns the services in `subscribed` whose tracked properties have changed."""
+        """Returns the services in `subscribed` whose tracked properties have changed.
+
+        With `is_behind`, the catalog is ahead of the deltas. Resources may have been built from any
+        state in between, so a comparison with the catalog proves nothing.
+        """
         suspects = set()
         for delta in deltas:
             if delta.name.of not in subscribed:
                 self._cached.pop(delta.name.of, None)
             elif _outline(delta.before) != _outline(delta.after):
                 suspects.add(delta.name.of)
-        return {name for name in suspects if self._differs(name)}
+        if not is_behind:
+            return {name for name in suspects if self._differs(name)}
+        for name in suspects:
+            self._cached.pop(name, None)
+        return suspects
 
     def _differs(self, name: ServiceName) -> bool:
         service = self._catalog.service(name)

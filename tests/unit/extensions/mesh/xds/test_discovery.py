@@ -67,6 +67,10 @@ class Member:
         """Changes a registered instance."""
         instances = self.registered[old.name.of].all
         self.registered |= services(*(new if each == old else each for each in instances))
+        self.deliver(old, new)
+
+    def deliver(self, old: Instance, new: Instance) -> None:
+        """Passes the change of an instance to the server."""
         before, after = (SimpleNamespace(instance=each) for each in (old, new))
         self.server._catalog_changed([SimpleNamespace(name=old.name, before=before, after=after)])
 
@@ -193,4 +197,30 @@ def test_members_agree_after_one_has_skipped_changes() -> None:
     member.replace(http, tcp)  # the difference that a snapshot makes
     member.settle()
     member.replace(tcp, http)
+    assert member.settle() == with_clients([], services(http)).settle()
+
+
+def test_members_agree_after_one_has_built_resources_before_receiving_their_changes() -> None:
+    grpc, http, tcp = (
+        instance("payment", 1, "eu/a", ports={name: 80}) for name in ("grpc", "http", "tcp")
+    )
+    member = with_clients([], services(grpc))
+    member.replace(grpc, http)
+    member.server._indexer.ready = False
+    member.registered |= services(tcp)
+    member.settle()
+    member.registered |= services(http)
+    member.deliver(http, tcp)
+    member.deliver(tcp, http)
+    assert member.settle() == with_clients([], services(http)).settle()
+
+
+def test_buffered_changes_do_not_read_their_whole_service() -> None:
+    """They arrive a few at a time, so the cost would be quadratic."""
+    grpc, http = (instance("payment", 1, "eu/a", ports={name: 80}) for name in ("grpc", "http"))
+    member = with_clients([], services(grpc))
+    member.server._indexer.ready = False
+    member.server._catalog.service = read_service = Mock(wraps=member.registered.get)
+    member.replace(grpc, http)
+    read_service.assert_not_called()
     assert member.settle() == with_clients([], services(http)).settle()
