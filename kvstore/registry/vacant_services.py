@@ -68,7 +68,7 @@ class VacantServices:
         """The revision at which the last gap ended."""
         self._loaded = asyncio.Event()
         self.listeners: list[Callable[[Collection[ServiceName]], None]] = []
-        """Called with services that were found in the journal, or have expired from it."""
+        """Called with services that were added late, or have expired from the journal."""
 
     @property
     def names(self) -> Collection[ServiceName]:
@@ -108,6 +108,9 @@ class VacantServices:
                 self._revisions.pop(delta.name.of, None)
             else:
                 self._set(delta.name.of, delta.revision)
+        if not self._indexer.ready:
+            # A listener's own indexer may have delivered these removals already.
+            self._notify({delta.name.of for delta in deltas if delta.name.of in self._revisions})
         if self._revisions and not (self._member.kv.paused or self._member.stopped):
             self._expire()
 

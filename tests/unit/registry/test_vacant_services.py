@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -75,3 +77,25 @@ async def test_expiring_a_service_does_not_visit_the_other_former_services(tmp_p
         for _ in range(30):
             await come_and_go("flapping")
         assert len(vacant._heap) <= 2 * len(vacant.names) == 22
+
+
+@on_loop
+async def test_listeners_learn_of_a_removal_that_was_buffered(tmp_path: Path) -> None:
+    """They may have received the removal earlier, and taken the service for an unknown one."""
+    async with registry_cluster(tmp_path, "a") as cluster:
+        registry = await cluster.leader()
+        member, catalog = registry.member, registry.catalog
+        await register(member, instance := payment(1, ttl_s=600))
+        jobs, notified = [], []
+        slow_catalog = SimpleNamespace(
+            services=catalog.services,
+            revision=catalog.revision,
+            follow=partial(catalog.follow, run=jobs.append),
+        )
+        vacant = VacantServices(member, slow_catalog)
+        vacant.listeners.append(notified.extend)
+        await vacant.load()
+        await deregister(member, instance.name)
+        assert not vacant.names
+        list(jobs.pop())
+        assert set(notified) == set(vacant.names) == {PAYMENT}
