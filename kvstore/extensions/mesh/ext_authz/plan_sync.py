@@ -31,15 +31,20 @@ class PlanIndexSync:
         relevant = [each for each in changes if each.key.startswith(_PREFIXES)]
         if not relevant:
             return
+        may_release_keys = False
         for key, _, stored in relevant:
+            may_release_keys = may_release_keys or self._is_indexed_client(key)
             self._put(key, None if stored is None else stored.value)
         # A client may have been invalid because it shared an API key, and that conflict may now be
         # resolved.
-        retried = dict(self._rejected)
+        retried = dict(self._rejected) if may_release_keys else {}
         for key, value in retried.items():
             self._put(key, value)
         for key in (*(each.key for each in relevant), *retried):
             self._on_change(key)
+
+    def _is_indexed_client(self, key: bytes) -> bool:
+        return key.removeprefix(CLIENTS_PREFIX).decode(errors="replace") in self._index.clients
 
     def _put(self, key: bytes, value: bytes | None) -> None:
         self._index.put(key, value)
