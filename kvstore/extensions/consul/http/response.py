@@ -138,14 +138,19 @@ def dependencies_of(
     )
 
 
-@lru_cache
-def _common_lines(content_type: str, consistency: str, contact_ms: int, denies: bool) -> str:
-    """Returns the headers that many responses share. `consistency` is empty for a response without
-    an index."""
+def _common_headers(content_type: str, denies: bool) -> dict[str, str]:
     policy = "deny" if denies else "allow"
     headers = {"Vary": "Accept-Encoding", "X-Consul-Default-Acl-Policy": policy}
     if content_type:
         headers["Content-Type"] = content_type
+    return headers
+
+
+@lru_cache
+def _common_lines(content_type: str, consistency: str, contact_ms: int, denies: bool) -> str:
+    """Returns the headers that many responses share. `consistency` is empty for a response without
+    an index."""
+    headers = _common_headers(content_type, denies)
     if consistency:
         headers["X-Consul-Knownleader"] = "false" if contact_ms else "true"
         headers["X-Consul-Lastcontact"] = str(contact_ms)
@@ -207,8 +212,9 @@ def bytes_of(text: str) -> bytes:
 
 def error_response(api_error: ApiError, *, denies: bool = False) -> Response:
     """Builds a plain-text error response. `denies` is whether authentication is enabled."""
-    lines = _common_lines("text/plain; charset=utf-8", "", 0, denies)
-    return Response(bytes_of(api_error.text), api_error.status, api_error.headers, lines)
+    # An error that is relayed from another server brings its own values of these headers.
+    headers = {**_common_headers("text/plain; charset=utf-8", denies), **api_error.headers}
+    return Response(bytes_of(api_error.text), api_error.status, headers)
 
 
 def server_error(text: str) -> ApiError:
