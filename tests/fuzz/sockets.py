@@ -11,8 +11,8 @@ __all__ = ("FakeSocket", "settle")
 class FakeSocket(asyncio.Transport):
     """A fake transport for an asyncio protocol."""
 
-    def __init__(self, protocol: Any, address: str = "127.0.0.1") -> None:
-        super().__init__({"peername": (address, 1)})
+    def __init__(self, protocol: Any, address: str = "127.0.0.1", local_address: str = "") -> None:
+        super().__init__({"peername": (address, 1), "sockname": (local_address, 1)})
         self.protocol = protocol
         self.written = bytearray()
         self.aborted = False

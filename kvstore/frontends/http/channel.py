@@ -21,6 +21,9 @@ class Channel:
         self.peer = transport.get_extra_info("peername")
         self.client = peer_name(transport)
         """The client's address in gRPC's format."""
+        local = transport.get_extra_info("sockname")
+        self.local_address = str(local[0]) if isinstance(local, tuple) else ""
+        """The IP address at which the client has reached the member, or "" for a Unix socket."""
         self.writable: asyncio.Event | None = None
         """Exists while the client is not reading."""
         self.owes_continue = False

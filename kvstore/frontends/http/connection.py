@@ -288,7 +288,7 @@ class HttpConnection(asyncio.Protocol):
         """Returns the key of the current request, or None if its response cannot be shared."""
         line, channel = self._line, self._channel
         if self._head.key and line.startswith(b"GET ") and line.endswith(b"1"):
-            return line + self._head.key, channel.secure, channel.user
+            return line + self._head.key, channel.secure, channel.user, channel.local_address
         return None
 
     def _serve_shared(self, key: CacheKey, resumed: ParkedQuery | None) -> bool:

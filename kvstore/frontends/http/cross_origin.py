@@ -41,16 +41,12 @@ def _is_always_allowed(policy: OriginPolicy, headers: Mapping[str, str]) -> bool
 
 
 def _denial(policy: OriginPolicy, request: Request, requires_login: bool) -> Denial | None:
-    method, headers, denial = request.method, request.headers, None
-    if not request.channel.secure:  # a page that uses DNS rebinding has no certificate for its name
-        local_address = partial(_local_address, request)
-        denial = policy.host_denial(method, headers, local_address, requires_login=requires_login)
+    channel, method, headers, denial = request.channel, request.method, request.headers, None
+    if not channel.secure:  # a page that uses DNS rebinding has no certificate for its name
+        denial = policy.host_denial(
+            method, headers, lambda: channel.local_address, requires_login=requires_login
+        )
     return denial or policy.origin_denial(method, headers)
-
-
-def _local_address(request: Request) -> str:
-    address = request.channel.transport.get_extra_info("sockname")
-    return str(address[0]) if isinstance(address, tuple) else ""
 
 
 async def _reject(denial: Denial) -> Response:

@@ -21,7 +21,7 @@ from kvstore.frontends.http.wait import WaitEnd
 type WriteChunk = Callable[[bytes], Awaitable[None]]
 type CacheKey = tuple[object, ...]
 """Equal for equivalent requests: those with the same target, the same headers (apart from trace and
-request IDs), the same use of TLS and the same certificate user."""
+request IDs), the same local address, the same use of TLS and the same certificate user."""
 
 _COOKIES_MAX: Final = 1024
 

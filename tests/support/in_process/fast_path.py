@@ -169,7 +169,7 @@ class Site:
         if request.headers.get("Expect", "").lower() == "100-continue":
             await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             request.writer.output_size = 0
-        request.channel = SimpleNamespace(secure=False, transport=request.transport)
+        request.channel = SimpleNamespace(secure=False, local_address="")
         request.parse_headers = lambda parse: parse(request.headers)
         request.may_wait = False
         response = await origin_check(self._policy)(self._router.handle)(request)

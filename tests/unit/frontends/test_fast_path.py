@@ -15,14 +15,18 @@ import pytest
 
 from kvstore.base.audit_events import CHANGE
 from kvstore.base.audit_notes import note_kind
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.audit.http_requests import audit_middleware
 from kvstore.extensions.tracing.http_requests import tracing_middleware
 from kvstore.extensions.tracing.requests import Sampler
 from kvstore.frontends.http import connection, server
+from kvstore.frontends.http.application import Application
 from kvstore.frontends.http.cached_responses import ADMITTED_UNSEEN, LIFETIME_S
 from kvstore.frontends.http.connection import PIPELINED_MAX
+from kvstore.frontends.http.cross_origin import origin_check
 from kvstore.frontends.http.request_line import LINE_BYTES_MAX
+from kvstore.frontends.http.response import Dependencies, Response
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.server.http import _EarlyConnection
 from kvstore.store.member.users import MEMBER
@@ -406,6 +410,24 @@ async def test_unshared_waits_and_shutdown() -> None:
         await until_async(lambda: site.waiting == 4)
         await site.server.stop()
         assert all(len(bodies(sock)) == 1 and sock.closed for sock in socks)
+
+
+@on_loop
+async def test_a_response_for_another_local_address_does_not_bypass_the_host_check() -> None:
+    async def handle(request: Any) -> Response:
+        request.is_authorized = lambda: True
+        return Response(b"data", dependencies=Dependencies(lambda: True))
+
+    http = server.HttpServer(Application(handle, [origin_check(OriginPolicy())]))
+    connect, statuses = await http.prepare(), []
+    for local_address in ("192.0.2.1", "192.0.2.1", "127.0.0.1"):
+        sock = FakeSocket(connect(), local_address=local_address)
+        sock.feed(get("/", host="rebound.example.com"))
+        await Site.idle(sock)
+        sock.lose()
+        statuses += [status for status, _, _ in responses_in(sock.written)]
+    await http.stop()
+    assert (statuses, http.site.served) == ([b"200", b"200", b"421"], 1)
 
 
 @on_loop
