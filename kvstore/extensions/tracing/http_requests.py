@@ -15,8 +15,11 @@ from kvstore.frontends.http.interface import (
     Middleware,
     Request,
     Response,
+    Subscribe,
     TracingMiddleware,
+    Unsubscribe,
     Wait,
+    Wake,
 )
 from kvstore.store.member.interface import TraceScope
 
@@ -46,7 +49,8 @@ def _trace_if_sampled(handler: Handler, request: Request) -> Awaitable[Response 
 
 
 async def _trace(handler: Handler, request: Request, trace: RequestTrace) -> Response | Wait:
-    """The span of a blocking query ends when the handler runs again and responds."""
+    """The span of a blocking query ends when the handler runs again and responds, or when its
+    client disconnects."""
     try:
         with TraceScope((trace,)):
             result = await handler(request)
@@ -56,9 +60,25 @@ async def _trace(handler: Handler, request: Request, trace: RequestTrace) -> Res
     except Exception:
         _finish(trace, request, HTTPStatus.INTERNAL_SERVER_ERROR)
         raise
-    if isinstance(result, Response):
-        _finish(trace, request, result.status)
+    if isinstance(result, Wait):
+        subscribe = partial(_subscribe, result.subscribe, trace, request)
+        return Wait(subscribe, result.draw_timeout_s)
+    _finish(trace, request, result.status)
     return result
+
+
+def _subscribe(
+    subscribe: Subscribe, trace: RequestTrace, request: Request, wake: Wake
+) -> Unsubscribe:
+    """A sampled request shares no wait, so its subscription ends when its client disconnects."""
+    unsubscribe = subscribe(wake)
+
+    def end() -> None:
+        unsubscribe()
+        if request.channel.transport.is_closing():
+            _finish(trace, request, 0)
+
+    return end
 
 
 def _finish(trace: RequestTrace, request: Request, status: int) -> None:

@@ -450,6 +450,10 @@ async def test_sampled_requests_are_traced() -> None:
         site.change()
         await site.idle(sock)
         assert (bodies(sock), len(sink)) == ([b"2  None"], 3)
+        (sock,) = await block(site, 1, get("/value?index=2", f"traceparent: {parent}1"))
+        sock.close()
+        sock.lose()
+        assert (len(sink), site.waiting) == (4, 0)
 
 
 @on_loop
