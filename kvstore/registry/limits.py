@@ -54,8 +54,6 @@ EXPIRY_WAKE_S: Final = 0.003
 """Time for which the leader collects new and recovered instances before it processes them."""
 EXPIRY_SLEEP_MIN_S: Final = 0.001
 """The resolution of the event loop's timers."""
-EXPIRY_RETRY_S: Final = 0.5
-"""Delay after a batch could not be proposed."""
 WRITE_BATCH_ITEMS: Final = 100
 WRITE_BATCH_BYTES: Final = 1024**2
 """Maximum size of a BATCH entry. Other writes queue behind it: on two cores, 1,000 items took 0.2
@@ -64,6 +62,8 @@ WRITE_SLICE_ITEMS: Final = 250
 """Instances updated and encoded per event loop iteration. Each takes about 40 µs."""
 CLOCK_STEP_S: Final = 10.0
 """While there are instances, the leader advances log time at least this often."""
+CLOCK_RETRY_S: Final = 0.5
+"""Delay before a leader whose own clock is wrong compares the members' clocks again."""
 
 HEARTBEAT_MARGIN_S: Final = 0.003
 """Margin added to the TTL for the time that a received heartbeat takes to be processed. A heartbeat

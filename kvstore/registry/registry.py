@@ -48,7 +48,6 @@ class Registry:
         """Attaches to the member, loads the catalog and starts the background tasks."""
         self.member.attach_overlay(self)
         serve_clock(self.member)
-        self.member.maintenance.features.has_instances = lambda: bool(self.catalog.services)
         self.catalog.load()
         if self.health_checker is not None:
             self.health_checker.start()

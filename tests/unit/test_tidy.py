@@ -318,13 +318,6 @@ def test_runtime_is_private_to_the_member_package() -> None:
     assert not used, "\n".join(used)
 
 
-REMAINING_HOOKS = {
-    "kvstore/registry/registry.py: self.member.maintenance.features.has_instances",
-    "kvstore/registry/watch/subscribers.py: watching.on_left",
-}
-"""The assignments that are still to be replaced. Add none."""
-
-
 def attribute_assignments(nodes: Iterable[ast.AST]) -> Iterator[tuple[ast.Attribute, ast.expr]]:
     """Yields the target and the value of each assignment to an attribute of another object."""
     for node in nodes:
@@ -368,7 +361,7 @@ def test_no_hook_is_assigned_after_construction() -> None:
     """Pass a collaborator to the constructor or, if it is created later, let it subscribe."""
     paths = sources("kvstore/store", "kvstore/registry")
     texts = {str(path.relative_to(ROOT)): path.read_text() for path in paths}
-    assert assigned_hooks(texts) == REMAINING_HOOKS
+    assert not assigned_hooks(texts)
 
 
 def test_hook_check_finds_each_kind_of_callable() -> None:

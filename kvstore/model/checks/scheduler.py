@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Coroutine, Hashable
 from contextlib import nullcontext
-from typing import Protocol
+from functools import partial
+from typing import Any, Protocol
 
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.model.checks import limits
@@ -19,6 +20,7 @@ _LOG = logging.getLogger(__name__)
 
 ResultCallback = Callable[[ThresholdState, ProbeResult], None]
 """Callback that receives the check's updated state and each result. Runs on the event loop."""
+type _CheckLoop = Callable[[], Coroutine[Any, Any, None]]
 
 
 class ProbeRunner(Protocol):
@@ -27,6 +29,10 @@ class ProbeRunner(Protocol):
     async def probe(self, check: Check, target: Target) -> ProbeResult:
         """Runs a probe once. Never raises."""
         ...
+
+
+def _start_unsupervised(check_loop: _CheckLoop) -> asyncio.Task[None]:
+    return asyncio.create_task(check_loop(), name="probes")
 
 
 class Scheduler:
@@ -39,14 +45,19 @@ class Scheduler:
         concurrency: int = limits.CONCURRENCY,
         eager: bool = False,
         rng: Callable[[], float] = random.random,
+        start_task: Callable[[_CheckLoop], asyncio.Task[None]] = _start_unsupervised,
     ) -> None:
-        """With `eager`, starting instances are probed more often (see `next_delay_s`)."""
+        """With `eager`, starting instances are probed more often (see `next_delay_s`).
+
+        `start_task` starts the task of one check. A member has its supervisor do that.
+        """
         self._prober = prober
         self._slots = asyncio.Semaphore(concurrency)
         self._hung_slots = asyncio.Semaphore(max(concurrency * 3 // 4, 1))
         """The share of the checks that keep timing out, which leaves the rest to the others."""
         self._eager = eager
         self._rng = rng
+        self._start_task = start_task
         self._running: dict[Hashable, asyncio.Task[None]] = {}
 
     def __len__(self) -> int:
@@ -71,9 +82,8 @@ class Scheduler:
         start together.
         """
         self.remove(key)
-        self._running[key] = asyncio.get_running_loop().create_task(
-            self._run(check, target, on_result, tally or ThresholdState(), first_after_s),
-            name=f"check {check.title}",
+        self._running[key] = self._start_task(
+            partial(self._run, check, target, on_result, tally or ThresholdState(), first_after_s)
         )
 
     def remove(self, key: Hashable) -> None:

@@ -30,7 +30,6 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.base.extension import instance_rules
 from kvstore.base.network.listeners import outgoing_connection_limit
-from kvstore.base.tasks import cancel_and_wait
 from kvstore.base.timestamps import rfc3339
 from kvstore.errors import EtcdError
 from kvstore.model.checks.limits import CONCURRENCY
@@ -208,8 +207,11 @@ class HealthChecker:
         self._catalog = catalog
         self._service = service
         self._prober = Prober(TargetPolicy(networks, methods))
+        self._supervisor = member.supervisor.scope("health checks")
         self._scheduler = Scheduler(
-            self._prober, concurrency=outgoing_connection_limit(CONCURRENCY)
+            self._prober,
+            concurrency=outgoing_connection_limit(CONCURRENCY),
+            start_task=partial(self._supervisor.start, "probes"),
         )
         self._checked: dict[InstanceName, None] = {}
         """Every instance with checks, whichever member it is assigned to."""
@@ -226,7 +228,6 @@ class HealthChecker:
         """Set when there are results to write."""
         self._unencrypted: dict[InstanceName, None] = {}
         """The instances assigned to this member that were stored with readable secrets."""
-        self._tasks: list[asyncio.Task[None]] = []
         self._indexer = catalog.follow("health checks", self._changed)
 
     @property
@@ -238,18 +239,15 @@ class HealthChecker:
     def start(self) -> None:
         """Starts participating in health checking."""
         self._indexer.start()
-        loop = asyncio.get_running_loop()
-        self._tasks = [
-            loop.create_task(self._run(), name="checking"),
-            loop.create_task(self._write_results(), name="check results"),
-            loop.create_task(self._encrypt_stored(), name="check secrets"),
-        ]
+        self._supervisor.start("assignments", self._run)
+        self._supervisor.start("results", self._write_results)
+        self._supervisor.start("secrets", self._encrypt_stored)
 
     async def stop(self) -> None:
         """Stops checking and deletes the checker keys, so that other members take over
         immediately."""
         self._indexer.stop()
-        await cancel_and_wait(*self._tasks)
+        await self._supervisor.stop()
         await self._scheduler.close()
         await self._prober.close()
         if self._lease:
@@ -264,15 +262,10 @@ class HealthChecker:
     async def _run(self) -> None:
         await self._indexer.wait_ready()
         while True:
-            try:
-                if not self._lease and not self._member.cluster.is_learner:
-                    await self._join()
-                await self._rebalance()
-                self._beat()
-            except EtcdError as error:
-                _LOG.info("health checker error: %s; retrying", error)
-            except Exception:
-                _LOG.exception("health checker failed; retrying")
+            if not self._lease and not self._member.cluster.is_learner:
+                await self._join()
+            await self._rebalance()
+            self._beat()
             await asyncio.sleep(limits.CHECKING_TICK_S)
 
     async def _join(self) -> None:
@@ -442,8 +435,6 @@ class HealthChecker:
         """Writes the results that differ from the stored ones, and retries failures."""
         PRINCIPAL.set(MEMBER)
         while True:
-            await self._woken.wait()
-            self._woken.clear()
             while self._dirty:
                 names = list(self._dirty)[: limits.CHECK_WRITE_CONCURRENCY]
                 for name in names:
@@ -451,6 +442,8 @@ class HealthChecker:
                 succeeded = await asyncio.gather(*map(self._write_one, names))
                 if not all(succeeded):
                     await asyncio.sleep(limits.CHECKING_RETRY_S)
+            self._woken.clear()
+            await self._woken.wait()
 
     def _if_responsible(self, update: InstanceUpdate, instance: Instance, now_ms: int) -> Instance:
         return update(instance, now_ms) if self._is_responsible(instance) else instance

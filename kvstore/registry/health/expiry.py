@@ -35,7 +35,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.base.tasks import cancel_and_wait, wait_event
+from kvstore.base.tasks import wait_event
 from kvstore.base.timestamps import rfc3339
 from kvstore.errors import EtcdError
 from kvstore.model.instances import Instance, Status, ValidationError, encode
@@ -162,8 +162,8 @@ class ExpiryManager:
         self._has_work = asyncio.Event()
         """Set when there is work that no deadline announces."""
         self._preparing = False
-        self._stopped = False
-        self._task: asyncio.Task[None] | None = None
+        self._supervisor = member.supervisor.scope("expiry")
+        self._leader_tasks: list[asyncio.Task[None]] = []
         self._indexer = catalog.follow("expiry", self._changed)
         """It runs only on the leader."""
 
@@ -171,24 +171,24 @@ class ExpiryManager:
 
     def leadership_changed(self, is_leader: bool) -> None:
         """Handles gaining or losing leadership."""
-        if self._task is not None:
-            self._task.cancel()
-            self._task = None
+        while self._leader_tasks:
+            self._leader_tasks.pop().cancel()
         self._indexer.stop()
         self._reset()
         self._preparing = is_leader
-        if is_leader and not self._stopped:
-            self._task = asyncio.get_running_loop().create_task(self._lead(), name="expiry")
+        if is_leader:
+            self._leader_tasks = [
+                self._supervisor.start("instances", self._run),
+                self._supervisor.start("log time", self._keep_log_time),
+            ]
 
     async def stop(self) -> None:
         """Stops permanently, before the member transfers leadership.
 
         Leases remain held, so that no instance is removed just because a server stops.
         """
-        self._stopped = True
         self._indexer.stop()
-        task, self._task = self._task, None
-        await cancel_and_wait(task)
+        await self._supervisor.stop()
 
     def renewed(self, leases: Sequence[int], now: float) -> None:
         """Handles lease renewals, ignoring leases that do not belong to instances."""
@@ -616,16 +616,14 @@ class ExpiryManager:
 
     # ---- writing ---------------------------------------------------------------------------
 
-    async def _lead(self) -> None:
-        await asyncio.gather(self._run(), self._keep_log_time(), return_exceptions=True)
-
     async def _keep_log_time(self) -> None:
+        member = self._member
         while True:
             delay_s = limits.EXPIRY_TICK_S
             try:
                 if not self._preparing:  # `_resume` needs the previous leader's time.
-                    await _update_log_time(self._member, self._member.term)
-            except Exception as error:  # No failure may stop the expiry of instances.
+                    await _update_log_time(member, member.term, bool(self._catalog.services))
+            except EtcdError as error:  # It can last until an operator upgrades a member.
                 _LOG.warning("cannot update the time of the service history: %s; retrying", error)
                 delay_s = limits.CLOCK_STEP_S
             await asyncio.sleep(delay_s)
@@ -633,15 +631,8 @@ class ExpiryManager:
     async def _run(self) -> None:
         """Runs the reconciliation loop until this member loses leadership."""
         while True:
-            try:
-                if not await self._reconcile():
-                    await self._wait_for_work()
-                continue
-            except EtcdError as error:
-                _LOG.info("cannot expire instances: %s; retrying", error)
-            except Exception:
-                _LOG.exception("instance expiry failed; retrying")
-            await asyncio.sleep(limits.EXPIRY_RETRY_S)
+            if not await self._reconcile():
+                await self._wait_for_work()
 
     async def _reconcile(self) -> bool:
         """Processes changes and deadlines, and writes some results. Returns True if there may be
@@ -881,12 +872,12 @@ def _is_silent(entry: CatalogEntry) -> bool:
 # then on, log time jumps only to the median of the members' clocks.
 
 
-async def _update_log_time(member: Member, term: int) -> None:
+async def _update_log_time(member: Member, term: int, has_instances: bool) -> None:
     features, step_ms = member.maintenance.features, limits.CLOCK_STEP_S * 1000
     is_enabled = CLOCK_CORRECTION in member.machine.features
     behind_ms = member.wall_ms() - member.machine.clock_ms
     is_jump = is_enabled and behind_ms > JOURNAL_STEP_MAX_MS
-    is_step = behind_ms >= step_ms and (features.has_instances() or member.machine.journal_records)
+    is_step = behind_ms >= step_ms and (has_instances or member.machine.journal_records)
     if is_step or is_jump or behind_ms < -JOURNAL_STEP_MAX_MS:
         # Log time may have followed this member's own clock, so every step asks the others.
         median_ms = await median_clock_ms(member, member.machine.clock_ms)
@@ -897,4 +888,4 @@ async def _update_log_time(member: Member, term: int) -> None:
         elif is_step and not is_jump:
             await member.kv.write_batch_async([], if_term=term)
         else:  # Only this member's clock is wrong.
-            await asyncio.sleep(limits.EXPIRY_RETRY_S)
+            await asyncio.sleep(limits.CLOCK_RETRY_S)

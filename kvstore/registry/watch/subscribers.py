@@ -126,7 +126,7 @@ class AckTracker:
             now + RECONNECT_S if member.kv.start_revision > _FIRST_REVISION else now
         )
         """Until this time, subscribers from before the restart may not have reconnected."""
-        watching.on_left = self.update
+        watching.subscribe_to_departures(self.update)
         member.cluster.register_rpc(_METHOD, self._wait_locally)
 
     def ack(self, id_: str, scope: Scope, revision: int) -> bool:

@@ -42,11 +42,14 @@ class WatchManager:
         """Set by the next change. It exists only while a request waits for a revision."""
         self._had_leader = True
         self._timer: asyncio.TimerHandle | None = None
-        self.on_left: Callable[[Subscriber], None] = lambda _subscriber: None
-        """Called with each subscriber that leaves."""
+        self._departure_callbacks: list[Callable[[Subscriber], None]] = []
         catalog.follow(
             "recent changes", self._record, events_only=True, on_gap=self._restart_recent
         ).start()
+
+    def subscribe_to_departures(self, callback: Callable[[Subscriber], None]) -> None:
+        """Calls `callback` with each subscriber that leaves."""
+        self._departure_callbacks.append(callback)
 
     def _record(self, deltas: Sequence[Delta]) -> None:
         self._recent.extend(deltas)
@@ -141,7 +144,8 @@ class WatchManager:
 
     def _left(self, feed: Feed, subscriber: Subscriber) -> None:
         """Handles a subscriber leaving, and closes its feed if it was the last."""
-        self.on_left(subscriber)
+        for callback in self._departure_callbacks:
+            callback(subscriber)
         if not feed.subscribers:
             feed.close()
             del self._feeds[feed.scope][feed.selection]

@@ -10,11 +10,13 @@ import pytest
 
 from kvstore.base.metrics import Metrics
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX
+from kvstore.model.checks.spec import Check, TcpProbe
 from kvstore.model.interface import CONSUL_CATALOG_PREFIX
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.member import Member
 from tests.support.ports import free_ports
 from tests.support.time_limits import until_async
+from tests.unit.registry.cluster import payment, register
 from tests.unit.server.in_process import Log, run
 from tests.unit.server.single_member import lonely_member
 from tests.unit.server.test_daemon import log  # noqa: F401
@@ -24,20 +26,12 @@ pytestmark = pytest.mark.integration
 
 PROCESS = {"run.<locals>.main", "Member.wait_stopped", "Event.wait"}
 """The coroutines with which the process itself waits for the member's end or a signal."""
-NOT_YET_SUPERVISED = {
-    "ExpiryManager._lead",
-    "ExpiryManager._run",
-    "ExpiryManager._keep_log_time",
-}
-"""The coroutines whose tasks their components still create themselves."""
 NOT_YET_SUPERVISED_IN_EXTENSIONS = {
-    "HealthChecker._run",
-    "HealthChecker._write_results",
-    "HealthChecker._encrypt_stored",
     "Reaper.run",
     "ZooKeeperServer._run",
     "Bridge._run",
 }
+"""The coroutines whose tasks their components still create themselves."""
 ENDING = {"maintenance/publish", "maintenance/restore"}
 """The tasks that are done shortly after the start."""
 
@@ -74,6 +68,11 @@ def names(member: Member) -> set[str]:
     return {task.get_name() for task in member.supervisor.tasks()}
 
 
+def function_of(coroutine: object) -> object:
+    """Identifies a coroutine's function. A compiled one has no code, but a class of its own."""
+    return getattr(coroutine, "cr_code", type(coroutine))
+
+
 async def assert_owns_all_but(member: Member, expected: set[str]) -> None:
     """Waits for the short-lived tasks, such as that of the first backup."""
     try:
@@ -95,7 +94,7 @@ async def assert_survives(member: Member, log: Log, task: asyncio.Task[None]) ->
     def has_restarted() -> bool:
         assert not task.done(), f"{name} has ended"
         current = task.get_coro().cr_await
-        return current is not failed and current.cr_code is failed.cr_code
+        return current is not failed and function_of(current) is function_of(failed)
 
     await until_async(has_restarted, f"the restart of {name}", timeout_s=1)
     reports = [each for each in log.records if f"task {name!r} failed" in each.getMessage()]
@@ -124,11 +123,15 @@ def serve(
 
 def test_a_member_with_all_extensions(log: Log, tmp_path: Path) -> None:  # noqa: F811
     async def check(member: Member) -> None:
-        await assert_owns_all_but(member, NOT_YET_SUPERVISED | NOT_YET_SUPERVISED_IN_EXTENSIONS)
+        await assert_owns_all_but(member, NOT_YET_SUPERVISED_IN_EXTENSIONS)
         assert names(member) >= {"snapshots/periodic", "certificate expiry", "backup schedule"}
         tasks = list(member.supervisor.tasks())
         await asyncio.gather(*(assert_survives(member, log, task) for task in tasks))
         await put(member, b"key")
+        (closed_port,) = free_ports(1)
+        probe = Check(TcpProbe(f"127.0.0.1:{closed_port}"))
+        await register(member, payment(1, ttl_s=3600, checks=(probe,)))
+        await until_async(lambda: "health checks/probes" in names(member))
 
     serve(log, tmp_path, all_extensions(tmp_path), check)
 
@@ -141,7 +144,7 @@ def test_tasks_that_start_with_the_first_records(log: Log, tmp_path: Path) -> No
         await put(member, CONSUL_CATALOG_PREFIX + b"any")
         await put(member, GATEWAY_PREFIX + b"any")
         await until_async(lambda: names(member) >= late)
-        await assert_owns_all_but(member, NOT_YET_SUPERVISED)
+        await assert_owns_all_but(member, set())
         tasks = [task for task in member.supervisor.tasks() if task.get_name() in late]
         await asyncio.gather(*(assert_survives(member, log, task) for task in tasks))
         # The task that has started Consul's three replaces them if it fails itself.

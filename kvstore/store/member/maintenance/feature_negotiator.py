@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from kvstore.errors import Code, EtcdError
@@ -32,8 +32,6 @@ class FeatureNegotiator:
 
     def __init__(self, member: WritingMember) -> None:
         self._member = member
-        self.has_instances: Callable[[], bool] = lambda: False
-        """Set by the registry, whose catalog is also readable while the store is swapped."""
         member.cluster.register_rpc(FEATURES, self._list_supported)
 
     async def _list_supported(self, _request: Any) -> list[str]:
