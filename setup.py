@@ -26,6 +26,7 @@ from setuptools.errors import CompileError
 COMPILED = {
     "raft": "*",
     "kvstore/base": "bounded_cache faults memory protobuf_wire timestamps",
+    "kvstore/base/parsing": "fast_json",
     "kvstore/store/storage": "fault_points",
     "kvstore/store/storage/lmdb": "txn checksummed commit_guard commit_pages page_checksums "
     "page_format branch_cache leaf_nodes bulk_scan pages",
@@ -49,7 +50,7 @@ COMPILED = {
     "kvstore/store/member/leases": "calls lessor pending_renewals stalls",
     "kvstore/store/peers": "connection dialer channel link network server "
     "snapshot_transfer window wire",
-    "kvstore/frontends/dns": "responder udp wire",
+    "kvstore/frontends/dns": "responder reverse udp wire",
     "kvstore/frontends/etcd_json": "encoding",
     "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
     "kvstore/frontends/grpc/http2": "*",
@@ -67,8 +68,9 @@ COMPILED = {
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
     "kvstore/extensions/consul/model": "instance_data keys services",
     "kvstore/model": "foreign_names instances names registration times",
-    "kvstore/registry": "catalog catalog_content catalog_entries catalog_indexer catalog_source "
-    "changes lifecycle lookups response_cache selection service write_path",
+    "kvstore/registry": "authorization catalog catalog_content catalog_entries catalog_indexer "
+    "catalog_source changes lifecycle lookups ownership response_cache selection service "
+    "write_path",
     "kvstore/registry/health": "expiry self_preservation heartbeats held_instances liveness",
     "kvstore/registry/watch": "events feeds feed_memory",
     "kvstore/extensions/mesh/quotas": "ledger local_allowance",

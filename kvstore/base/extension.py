@@ -145,8 +145,19 @@ def declared(field: str) -> list[Any]:
 
 def instance_rules(extra: Mapping[str, Any]) -> list[InstanceRules]:
     """Returns the rules of the extensions that have data in an instance's `extra`."""
-    owners = (each for each in installed() if each.instance_rules and each.name in extra)
-    return [each.load(each.instance_rules) for each in owners] if extra else []
+    return [_load_rules(name) for name in _rule_owners() if name in extra] if extra else []
+
+
+@cache
+def _rule_owners() -> dict[str, Extension]:
+    return {each.name: each for each in installed() if each.instance_rules}
+
+
+@cache
+def _load_rules(name: str) -> InstanceRules:
+    owner = _rule_owners()[name]
+    rules: InstanceRules = owner.load(owner.instance_rules)
+    return rules
 
 
 def without_secret_path(path: str) -> str:

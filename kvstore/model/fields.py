@@ -6,8 +6,8 @@ and checks for both server and client.
 
 A new field needs a row here and an attribute in both the server's and the client's `Instance`
 class. For speed, the functions on the registration path list the fields explicitly and must be
-updated too: `to_json` below, `_json` and `_instance` in `instances.py`, and the protobuf
-converters.
+updated too: `to_json` below, `_stored_json` and `_instance` in `instances.py`, and the
+protobuf converters.
 
 Clients import this module, so it has no server dependencies and is not compiled: all compiled
 modules share one library, which takes 10 ms to load.

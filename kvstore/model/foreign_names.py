@@ -13,6 +13,7 @@ from hashlib import sha256
 from typing import Final
 
 from kvstore.model.limits import INSTANCE_ID_CHARS_MAX, LABEL_CHARS_MAX, TEXT_CHARS_MAX
+from kvstore.model.names import is_instance_id, is_label
 
 _LABEL_HASH_CHARS: Final = 8
 _ID_HASH_CHARS: Final = 16
@@ -27,6 +28,8 @@ def label_of(original: str) -> str:
 
     If the result is too long or empty, a hash of the full name is appended.
     """
+    if is_label(original):
+        return original
     # Only the start of a long name is converted, and one more character if any would remain.
     found = _LABEL_START.search(original.lower())
     label = _NOT_IN_LABELS.sub("-", "".join(found.groups("")) if found else "").rstrip("-")
@@ -39,9 +42,9 @@ def label_of(original: str) -> str:
 def id_of(original: str) -> str:
     """Converts a string to an instance ID. An invalid ID is sanitized and gets a hash of the
     original appended, so that distinct instances stay distinct."""
+    if is_instance_id(original):
+        return original
     sanitized = _NOT_IN_IDS.sub("-", original, INSTANCE_ID_CHARS_MAX)  # the rest is truncated
-    if sanitized and sanitized == original and len(sanitized) <= INSTANCE_ID_CHARS_MAX:
-        return sanitized
     sanitized = sanitized[: INSTANCE_ID_CHARS_MAX - _ID_HASH_CHARS - 1].strip("-")
     return f"{sanitized or 'x'}-{_hash(original, _ID_HASH_CHARS)}"
 

@@ -11,8 +11,8 @@ missing, and otherwise the reported status. It is also stored, for the benefit o
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
+from string import ascii_letters, digits, punctuation
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
@@ -33,7 +33,13 @@ from kvstore.model.checks.stored import (
 )
 from kvstore.model.fields import ROUTABLE, Status
 from kvstore.model.limits import CHECKS_MAX
-from kvstore.model.names import InstanceName, TooLargeError, ValidationError, check_label
+from kvstore.model.names import (
+    InstanceName,
+    TooLargeError,
+    ValidationError,
+    check_label,
+    new_instance_name,
+)
 from kvstore.model.times import milliseconds
 
 __all__ = (
@@ -55,6 +61,7 @@ __all__ = (
     "encode_stored",
     "is_routable",
     "ports_in_order",
+    "replaced",
     "results_of",
     "to_json",
 )
@@ -70,6 +77,9 @@ EDS_HEALTH: Final[Mapping[Status, int]] = {
     Status.UNKNOWN: 0,
 }
 """`envoy.config.core.v3.HealthStatus`: UNHEALTHY 2, HEALTHY 1, DEGRADED 5, DRAINING 3."""
+
+_new_tuple: Final[Any] = tuple.__new__
+"""Creates a named tuple from all its fields. Its constructor would run in the interpreter."""
 
 
 def is_routable(status: Status, *, unknown: bool = False) -> bool:
@@ -93,7 +103,8 @@ class Reason(NamedTuple):
     def of_line(cls, line: str) -> Reason:
         """Parses the output of `line`."""
         code, _, text = line.partition(": ")
-        return cls(code, text)
+        reason: Reason = _new_tuple(cls, (code, text))
+        return reason
 
 
 REGISTERED: Final = Reason("registered")
@@ -151,7 +162,7 @@ class Instance(NamedTuple):
     @property
     def name(self) -> InstanceName:
         """The fully qualified name."""
-        return InstanceName(self.namespace, self.service, self.id)
+        return new_instance_name(self.namespace, self.service, self.id)
 
     @property
     def status(self) -> Status:
@@ -183,7 +194,7 @@ class Instance(NamedTuple):
     @property
     def results(self) -> Mapping[str, Any]:
         """The stored check results by name, which need not be valid."""
-        return as_object((self.check or {}).get("results"))
+        return {} if self.check is None else as_object(self.check.get("results"))
 
     def extra_object(self, name: str) -> Mapping[str, Any]:
         """Returns an object in `extra`, or an empty one if it is missing or has another type."""
@@ -196,11 +207,11 @@ class Instance(NamedTuple):
         lacks the checks' output. A change of the output alone keeps it, and `encode` rejects that
         copy: a client that compares the output would otherwise write it again and again.
         """
-        after = self._replace(reason=reason, changed_ms=now_ms, **fields)
+        after = replaced(self, reason=reason, changed_ms=now_ms, **fields)
         if (
             after.check is None
             or _statuses(after) == _statuses(self)
-            or len(_json(after).encode(errors="replace")) <= limits.VALUE_BYTES_MAX
+            or len(fast_json.dumps(_stored_json(after), "replace")) <= limits.VALUE_BYTES_MAX
         ):
             return after
         results = {
@@ -210,6 +221,18 @@ class Instance(NamedTuple):
         return after._replace(
             reason=Reason(reason.code, _OUTPUT_OMITTED), check={"results": results}
         )
+
+
+_POSITIONS: Final = {name: position for position, name in enumerate(Instance._fields)}
+
+
+def replaced(instance: Instance, **changes: Any) -> Instance:
+    """Like `instance._replace`, for the path of a registration. It visits only the given fields."""
+    values: list[Any] = list(instance)
+    for name, value in changes.items():
+        values[_POSITIONS[name]] = value
+    copy: Instance = _new_tuple(Instance, values)
+    return copy
 
 
 def _statuses(instance: Instance) -> tuple[object, ...]:
@@ -286,7 +309,7 @@ def encode(instance: Instance, limit: int = limits.VALUE_BYTES_MAX) -> bytes:
     """Serializes an instance for storage. Raises `ValidationError` if it exceeds `limit` bytes or
     the nesting limit. A status change without output may use half of `HEARTBEAT_STATE_BYTES`."""
     try:
-        value = _json(instance).encode()
+        value = fast_json.dumps(_stored_json(instance))
     except UnicodeEncodeError as error:
         raise ValidationError("instance contains invalid Unicode") from error
     except RecursionError:
@@ -296,17 +319,19 @@ def encode(instance: Instance, limit: int = limits.VALUE_BYTES_MAX) -> bytes:
         and len(value) <= limits.VALUE_BYTES_MAX + limits.HEARTBEAT_STATE_BYTES // 2
     ):
         raise TooLargeError(f"instance is too large: {len(value)} bytes (limit {limit})")
-    _check_nesting(value, instance.extra.values())
+    _check_nesting(value, instance.extra)
     return value
 
 
 _TOO_DEEP: Final = f"instance is nested too deeply (limit {limits.NESTING_LEVELS_MAX} levels)"
 
 
-def _check_nesting(value: bytes, items: Iterable[Any]) -> None:
-    """Checks the depth of `items`, which are fields of the JSON object `value`."""
-    if value.count(b"[") + value.count(b"{") > limits.NESTING_LEVELS_MAX:
-        for _ in range(limits.NESTING_LEVELS_MAX):
+def _check_nesting(value: bytes, data: Mapping[str, Any]) -> None:
+    """Checks the depth of `data`, which has fields of the JSON object `value`."""
+    levels_max = limits.NESTING_LEVELS_MAX
+    if len(value) > levels_max and value.count(b"[") + value.count(b"{") > levels_max:
+        items: Iterable[Any] = data.values()
+        for _ in range(levels_max):
             nested = [each for each in items if type(each) in (dict, list)]
             items = [each for it in nested for each in (it.values() if type(it) is dict else it)]
         if nested:
@@ -318,55 +343,48 @@ def encode_stored(instance: Instance) -> bytes:
     return encode(instance, limits.VALUE_BYTES_MAX + limits.HEARTBEAT_STATE_BYTES)
 
 
-_quoted: Final = json.encoder.encode_basestring
-_COMPACT: Final = json.JSONEncoder(
-    # An instance cannot contain itself, and checking for cycles costs 10% of the time.
-    check_circular=False,
-    ensure_ascii=False,
-    sort_keys=True,
-    separators=(",", ":"),
-)
-
-
-def _json(instance: Instance) -> str:
-    """Serializes `to_json`, with a faster path for instances that have only known fields and
-    Consul's."""
-    extra = instance.extra
-    if instance.checks or (extra and (len(extra) > 1 or "consul" not in extra)):
-        data = to_json(instance)
-        if instance.checks:
-            del data["checks"]
-            data.update(stored_fields(instance.checks))
-        return _COMPACT.encode(data)
-    quoted = _quoted
-    code, text = instance.reason
+def _stored_json(instance: Instance) -> dict[str, Any]:
+    """Returns the object that is stored. Apart from `checks`, it equals that of `to_json`."""
     changed_at = registered_at = rfc3339(instance.changed_ms)
     if instance.registered_ms != instance.changed_ms:
         registered_at = rfc3339(instance.registered_ms)
-    check = "" if instance.check is None else f'"check":{_COMPACT.encode(dict(instance.check))},'
-    consul = f'"consul":{_COMPACT.encode(extra["consul"])},' if extra else ""
-    drain = "" if instance.drain_s is None else f'"drain_s":{instance.drain_s},'
-    lease = f'"lease":"{instance.lease:x}",' if instance.lease else ""
-    metadata = ",".join([f"{quoted(k)}:{quoted(v)}" for k, v in sorted(instance.metadata.items())])
-    override = "null" if instance.override is None else f'"{instance.override}"'
-    ports = ",".join([f"{quoted(name)}:{port}" for name, port in sorted(instance.ports.items())])
-    tags = ",".join([quoted(tag) for tag in instance.tags])
-    return (
-        f'{{"address":{quoted(instance.address)},"changed_at":"{changed_at}",{check}{consul}'
-        f'{drain}"grace_s":{instance.grace_s},"id":{quoted(instance.id)},{lease}'
-        f'"metadata":{{{metadata}}},'
-        f'"namespace":{quoted(instance.namespace)},"override":{override},"port":{instance.port},'
-        f'"ports":{{{ports}}},"reason":{{"code":{quoted(code)},"text":{quoted(text)}}},'
-        f'"region":{quoted(instance.region)},"registered_at":"{registered_at}",'
-        f'"reported":"{instance.reported}","service":{quoted(instance.service)},'
-        f'"silent":{_JSON_BOOLEANS[instance.silent]},"stale":{_JSON_BOOLEANS[instance.stale]},'
-        f'"status":"{instance.status}","tags":[{tags}],"ttl_s":{instance.ttl_s},'
-        f'"version":{quoted(instance.version)},"weight":{instance.weight},'
-        f'"zone":{quoted(instance.zone)}}}'
-    )
-
-
-_JSON_BOOLEANS: Final = ("false", "true")
+    data: dict[str, Any] = {
+        "address": instance.address,
+        "changed_at": changed_at,
+        "grace_s": instance.grace_s,
+        "id": instance.id,
+        "metadata": dict(instance.metadata) if instance.metadata else {},
+        "namespace": instance.namespace,
+        "override": instance.override,
+        "port": instance.port,
+        "ports": dict(instance.ports),
+        "reason": {"code": instance.reason.code, "text": instance.reason.text},
+        "region": instance.region,
+        "registered_at": registered_at,
+        "reported": instance.reported,
+        "service": instance.service,
+        "silent": instance.silent,
+        "stale": instance.stale,
+        "status": instance.status,
+        "tags": instance.tags,
+        "ttl_s": instance.ttl_s,
+        "version": instance.version,
+        "weight": instance.weight,
+        "zone": instance.zone,
+    }
+    if instance.drain_s is not None:
+        data["drain_s"] = instance.drain_s
+    if instance.lease:
+        data["lease"] = format(instance.lease, "x")
+    if instance.check is not None:
+        data["check"] = dict(instance.check)
+    if instance.extra:
+        for name, value in instance.extra.items():
+            data.setdefault(name, value)
+    if instance.checks:
+        data.pop("checks", None)
+        data.update(stored_fields(instance.checks))
+    return data
 
 
 def decode(value: bytes, name: InstanceName) -> Instance:
@@ -383,10 +401,10 @@ def decode(value: bytes, name: InstanceName) -> Instance:
         raise ValidationError(f"value is not JSON: {error}") from error
     if not isinstance(raw, dict):
         raise ValidationError("value is not a JSON object")
-    _check_nesting(value, raw.values())
-    for part in ("namespace", "service", "id"):
-        if raw.pop(part, getattr(name, part)) != getattr(name, part):
-            raise ValidationError(f"{part} in the value does not match the key")
+    _check_nesting(value, raw)
+    _check_name_part(raw, "namespace", name.namespace)
+    _check_name_part(raw, "service", name.service)
+    _check_name_part(raw, "id", name.id)
     instance = _instance(raw, name)
     _check_stored(instance)
     # The leader must be able to record a missed heartbeat, whose reason takes under half of the
@@ -399,168 +417,186 @@ def decode(value: bytes, name: InstanceName) -> Instance:
     return instance
 
 
+def _check_name_part(raw: dict[str, Any], part: str, of_key: str) -> None:
+    if raw.get(part, of_key) != of_key:
+        raise ValidationError(f"{part} in the value does not match the key")
+
+
 def _instance(raw: dict[str, Any], name: InstanceName) -> Instance:
-    """Builds an instance by removing the known fields from a JSON object. The rest becomes
-    `extra`."""
-    status = _optional(raw, "status", _status)
-    reported = _optional(raw, "reported", _status)
-    registered_ms, changed_ms = _times(raw)
-    return Instance(
-        namespace=name.namespace,
-        service=name.service,
-        id=name.id,
-        address=_take(raw, "address", _text, ""),
-        ports=_ports(raw),
-        zone=_take(raw, "zone", _text, ""),
-        region=_take(raw, "region", _text, ""),
-        version=_take(raw, "version", _text, ""),
-        weight=_take(raw, "weight", _number, 1),
-        tags=_take(raw, "tags", _strings, ()),
-        metadata=_take(raw, "metadata", _text_map, _NOTHING),
-        # Handwritten values use `status` instead of `reported`.
-        reported=reported or status or Status.UP,
-        override=_optional(raw, "override", _status),
-        silent=_take(raw, "silent", _boolean, False),
-        stale=_take(raw, "stale", _boolean, False),
-        ttl_s=_take(raw, "ttl_s", _number, 0),
-        grace_s=_take(raw, "grace_s", _number, 0),
-        drain_s=_optional(raw, "drain_s", _number),
-        lease=_take(raw, "lease", _hexadecimal, 0),
-        registered_ms=registered_ms,
-        changed_ms=changed_ms,
-        reason=_take(raw, "reason", _reason, REGISTERED),
-        check=_optional(raw, "check", _object),
-        checks=_all_checks(raw),
-        extra=raw or _NOTHING,
+    """Builds an instance from a JSON object. The unknown fields become `extra`."""
+    status = _status(raw, "status")
+    reported = _status(raw, "reported")
+    registered_ms = changed_ms = _time(raw, "registered_at")
+    if not registered_ms or raw.get("changed_at") != raw["registered_at"]:
+        changed_ms = _time(raw, "changed_at")
+    extra = {field: value for field, value in raw.items() if field not in FIELDS}
+    values: tuple[object, ...] = (
+        name.namespace,
+        name.service,
+        name.id,
+        _text(raw.get("address", ""), "address"),
+        _ports(raw),
+        _text(raw.get("zone", ""), "zone"),
+        _text(raw.get("region", ""), "region"),
+        _text(raw.get("version", ""), "version"),
+        _number(raw.get("weight", 1), "weight"),
+        _tags(raw),
+        _metadata(raw),
+        reported or status or Status.UP,  # Handwritten values use `status` instead of `reported`.
+        _status(raw, "override"),
+        _boolean(raw.get("silent", False), "silent"),
+        _boolean(raw.get("stale", False), "stale"),
+        _number(raw.get("ttl_s", 0), "ttl_s"),
+        _number(raw.get("grace_s", 0), "grace_s"),
+        None if raw.get("drain_s") is None else _number(raw["drain_s"], "drain_s"),
+        _lease(raw),
+        registered_ms,
+        changed_ms,
+        _reason(raw),
+        None if raw.get("check") is None else _object(raw["check"], "check"),
+        _all_checks(raw),
+        extra or _NOTHING,
     )
+    instance: Instance = _new_tuple(Instance, values)
+    return instance
 
 
-def _times(raw: dict[str, Any]) -> tuple[int, int]:
-    """Returns the registration and change times. They are typically equal and then parsed only
-    once."""
-    registered_at = raw.get("registered_at")
-    registered_ms = _take(raw, "registered_at", _time, 0)
-    if registered_at is not None and raw.get("changed_at") == registered_at:
-        del raw["changed_at"]
-        return registered_ms, registered_ms
-    return registered_ms, _take(raw, "changed_at", _time, 0)
+_STATUSES: Final = {str(status): status for status in Status}
 
 
-def _ports(raw: dict[str, Any]) -> Mapping[str, int]:
-    main = _optional(raw, "port", _number)
-    ports: dict[str, int] = _take(raw, "ports", _number_map, {})
+def _status(raw: dict[str, Any], field: str) -> Status | None:
+    value = raw.get(field)
+    if value is None:
+        return None
+    status = _STATUSES.get(_text(value, field))
+    if status is None:
+        raise ValidationError(f"{field}: {value[:40]!r} is not one of {', '.join(Status)}")
+    return status
+
+
+def _time(raw: dict[str, Any], field: str) -> int:
+    if field not in raw:
+        return 0
+    text = _text(raw[field], field)
+    try:
+        return milliseconds(text)
+    except ValueError as error:
+        raise ValidationError(f"{field}: {error}") from error
+
+
+def _ports(raw: dict[str, Any]) -> dict[str, int]:
+    main = None if raw.get("port") is None else _number(raw["port"], "port")
+    ports = _number_map(raw.get("ports", {}), "ports")
     if not ports:
         return {} if main is None else {"main": main}
     if main is None:
         return ports
     for name, number in ports.items():
         if number == main:
-            return {name: main, **ports}
+            return ports if len(ports) == 1 else {name: main, **ports}
     raise ValidationError(f"port {main} is not listed in ports")
 
 
-def _take(raw: dict[str, Any], name: str, read: Callable[[Any], Any], default: Any) -> Any:
-    if name not in raw:
-        return default
+def _tags(raw: dict[str, Any]) -> tuple[str, ...]:
+    tags = _list(raw.get("tags", []), "tags")
+    for tag in tags:
+        _text(tag, "tags")
+    return tuple(tags)
+
+
+def _metadata(raw: dict[str, Any]) -> Mapping[str, str]:
+    metadata = _object(raw.get("metadata", {}), "metadata")
+    for value in metadata.values():
+        _text(value, "metadata")
+    return metadata or _NOTHING
+
+
+def _lease(raw: dict[str, Any]) -> int:
+    if "lease" not in raw:
+        return 0
+    text = _text(raw["lease"], "lease")
     try:
-        return read(raw.pop(name))
-    except (TypeError, ValueError, OverflowError) as error:
-        raise ValidationError(f"{name}: {error}") from error
+        return int(text, 16)
+    except ValueError as error:
+        raise ValidationError(f"lease: {error}") from error
 
 
-def _optional(raw: dict[str, Any], name: str, read: Callable[[Any], Any]) -> Any:
-    if raw.get(name) is None:
-        return raw.pop(name, None)
-    return _take(raw, name, read, None)
-
-
-_TYPE_NAMES: Final[Mapping[type, str]] = {
-    str: "a string",
-    int: "an integer",
-    bool: "true or false",
-    list: "a list",
-    dict: "an object",
-}
-"""Names of JSON types for error messages."""
-
-
-def _preview(raw: Any) -> str:
-    return json.dumps(raw)[:40]
-
-
-def _of[T](kind: type[T], raw: Any) -> T:
-    if type(raw) is not kind:
-        raise TypeError(f"expected {_TYPE_NAMES[kind]}, got {_preview(raw)}")
-    return raw
-
-
-def _text(raw: Any) -> str:
-    return _of(str, raw)
-
-
-def _number(raw: Any) -> int:
-    return _of(int, raw)
-
-
-def _boolean(raw: Any) -> bool:
-    return _of(bool, raw)
-
-
-def _object(raw: Any) -> dict[str, Any]:
-    return _of(dict, raw)
-
-
-def _strings(raw: Any) -> tuple[str, ...]:
-    return tuple(map(_text, _of(list, raw)))
-
-
-def _text_map(raw: Any) -> Mapping[str, str]:
-    return {name: _text(value) for name, value in _object(raw).items()} or _NOTHING
-
-
-def _number_map(raw: Any) -> dict[str, int]:
-    return {name: _number(value) for name, value in _object(raw).items()}
+def _reason(raw: dict[str, Any]) -> Reason:
+    if "reason" not in raw:
+        return REGISTERED
+    found = _object(raw["reason"], "reason")
+    code, text = _text(found.get("code", ""), "reason"), _text(found.get("text", ""), "reason")
+    return REGISTERED if code == REGISTERED.code and not text else Reason(code, text)
 
 
 def _all_checks(raw: dict[str, Any]) -> tuple[Check, ...]:
-    checks: tuple[Check, ...] = _take(raw, "checks", _checks, ())
+    checks = _checks(raw, "checks")
     # Several fields exist only if an older version added checks without seeing the others.
-    for name in (TLS_CHECKS, EXTENDED_CHECKS):
-        if name in raw:
-            newer = _take(raw, name, _checks, ())
+    for field in (TLS_CHECKS, EXTENDED_CHECKS):
+        if newer := _checks(raw, field):
             titles = {each.title for each in newer}
-            checks = (*newer, *(each for each in checks if each.title not in titles))
-    if CHECK_TIMEOUTS in raw:
-        found = checks
-        checks = _take(raw, CHECK_TIMEOUTS, lambda x: with_timeouts(found, _number_map(x)), ())
-    return checks
+            checks = (*newer, *[each for each in checks if each.title not in titles])
+    if CHECK_TIMEOUTS not in raw:
+        return checks
+    timeouts_ms = _number_map(raw[CHECK_TIMEOUTS], CHECK_TIMEOUTS)
+    try:
+        return with_timeouts(checks, timeouts_ms)
+    except (TypeError, ValueError, OverflowError) as error:
+        raise ValidationError(f"{CHECK_TIMEOUTS}: {error}") from error
 
 
-def _checks(raw: Any) -> tuple[Check, ...]:
-    return tuple(map(check_from_json, _of(list, raw)))
+def _checks(raw: dict[str, Any], field: str) -> tuple[Check, ...]:
+    if field not in raw:
+        return ()
+    stored = _list(raw[field], field)
+    try:
+        return tuple([check_from_json(each) for each in stored])
+    except (TypeError, ValueError, OverflowError) as error:
+        raise ValidationError(f"{field}: {error}") from error
 
 
-_STATUSES: Final = {str(status): status for status in Status}
+# Each of these returns a JSON value that is part of `field`, or raises if it has another type.
 
 
-def _status(raw: Any) -> Status:
-    status = _STATUSES.get(_text(raw))
-    if status is None:
-        raise ValidationError(f"{raw[:40]!r} is not one of {', '.join(Status)}")
-    return status
+def _text(value: object, field: str) -> str:
+    if not isinstance(value, str):
+        raise _wrong_type(value, field, "a string")
+    return value
 
 
-def _hexadecimal(raw: Any) -> int:
-    return int(_text(raw), 16)
+def _number(value: object, field: str) -> int:
+    if isinstance(value, bool) or not isinstance(value, int):
+        raise _wrong_type(value, field, "an integer")
+    return value
 
 
-def _time(raw: Any) -> int:
-    return milliseconds(_text(raw))
+def _boolean(value: object, field: str) -> bool:
+    if not isinstance(value, bool):
+        raise _wrong_type(value, field, "true or false")
+    return value
 
 
-def _reason(raw: Any) -> Reason:
-    found = _object(raw)
-    return Reason(_text(found.get("code", "")), _text(found.get("text", "")))
+def _list(value: object, field: str) -> list[Any]:
+    if not isinstance(value, list):
+        raise _wrong_type(value, field, "a list")
+    return value
+
+
+def _object(value: object, field: str) -> dict[str, Any]:
+    if not isinstance(value, dict):
+        raise _wrong_type(value, field, "an object")
+    return value
+
+
+def _number_map(value: object, field: str) -> dict[str, int]:
+    numbers = _object(value, field)
+    for number in numbers.values():
+        _number(number, field)
+    return numbers
+
+
+def _wrong_type(value: object, field: str, expected: str) -> ValidationError:
+    return ValidationError(f"{field}: expected {expected}, got {json.dumps(value)[:40]}")
 
 
 def check(instance: Instance, before: Instance | None = None) -> None:
@@ -590,33 +626,45 @@ def _check_stored(instance: Instance) -> None:
         raise ValidationError(f"too many tags: {len(instance.tags)} (limit {limits.TAGS_MAX})")
     for tag in instance.tags:
         check_length("tag", tag, limits.TAG_CHARS_MAX)
+    if instance.metadata:
+        _check_metadata(instance.metadata)
+    if instance.checks:
+        _check_checks(instance.checks)
+    _check_duration("TTL", instance.ttl_s, 1 if instance.lease else 0)
+    _check_duration("grace period", instance.grace_s, 0)
+    _check_duration("drain time", instance.drain_s or 0, 0)
+
+
+def _check_metadata(metadata: Mapping[str, str]) -> None:
     size = 0
-    for name, value in instance.metadata.items():
+    for name, value in metadata.items():
         size += len(f"{name}{value}".encode("utf-8", "replace"))
     if size > limits.METADATA_BYTES_MAX:
         raise ValidationError(
             f"metadata is too large: {size} bytes (limit {limits.METADATA_BYTES_MAX})"
         )
-    if len(instance.checks) > CHECKS_MAX:
-        raise ValidationError(f"too many checks: {len(instance.checks)} (limit {CHECKS_MAX})")
+
+
+def _check_checks(checks: tuple[Check, ...]) -> None:
+    if len(checks) > CHECKS_MAX:
+        raise ValidationError(f"too many checks: {len(checks)} (limit {CHECKS_MAX})")
     try:
-        for each in distinct(instance.checks) if instance.checks else ():
+        for each in distinct(checks):
             validate(each)
     except BadCheckError as error:
         raise ValidationError(str(error)) from None
-    for what, duration, least in (
-        ("TTL", instance.ttl_s, 1 if instance.lease else 0),
-        ("grace period", instance.grace_s, 0),
-        ("drain time", instance.drain_s or 0, 0),
-    ):
-        if not least <= duration <= limits.DURATION_MAX_S:
-            raise ValidationError(
-                f"invalid {what} {duration} s: must be between {least} s and "
-                f"{limits.DURATION_MAX_S} s"
-            )
 
 
-_NOT_IN_ADDRESSES: Final = re.compile(r"""[^!-~]|[/"'\\]""")
+def _check_duration(what: str, seconds: int, least_s: int) -> None:
+    if not least_s <= seconds <= limits.DURATION_MAX_S:
+        raise ValidationError(
+            f"invalid {what} {seconds} s: must be between {least_s} s and {limits.DURATION_MAX_S} s"
+        )
+
+
+_ADDRESS_CHARS: Final = "".join(
+    [each for each in ascii_letters + digits + punctuation if each not in "/\"'\\"]
+)
 
 
 def _check_address_and_ports(instance: Instance) -> None:
@@ -624,7 +672,7 @@ def _check_address_and_ports(instance: Instance) -> None:
     if not address:
         raise ValidationError("instance has no address")
     check_length("address", address, limits.ADDRESS_CHARS_MAX)
-    if _NOT_IN_ADDRESSES.search(address):
+    if address.strip(_ADDRESS_CHARS):
         raise _no_host(address)
     if not instance.ports:
         raise ValidationError("instance has no port")

@@ -20,7 +20,8 @@ from __future__ import annotations
 import re
 from binascii import a2b_qp
 from functools import lru_cache
-from typing import Final
+from string import ascii_letters, ascii_lowercase, digits
+from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName, ServiceName, service_name
@@ -49,8 +50,11 @@ __all__ = (
     "checker_key",
     "checker_of_key",
     "instance_key",
+    "is_instance_id",
+    "is_label",
     "namespace_key",
     "namespace_of_key",
+    "new_instance_name",
     "node_key",
     "node_of_key",
     "self_preservation_key",
@@ -73,8 +77,9 @@ ADDRESSES_PREFIX: Final = b"/kvstore/addresses/"
 CONSUL_CATALOG_PREFIX: Final = b"/kvstore/consul/catalog/"
 NODES_PREFIX: Final = b"/kvstore/consul/catalog/nodes/"
 
-_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
-_INSTANCE_ID = re.compile(r"[A-Za-z0-9._:-]+")
+_LABEL_CHARS: Final = ascii_lowercase + digits + "-"
+_INSTANCE_ID_CHARS: Final = ascii_letters + digits + "._:-"
+_new_tuple: Final[Any] = tuple.__new__
 
 
 class ValidationError(ValueError):
@@ -83,6 +88,20 @@ class ValidationError(ValueError):
 
 class TooLargeError(ValidationError):
     """A record exceeds the size limit of a stored value."""
+
+
+def is_label(name: str) -> bool:
+    """Returns whether `name` is a DNS label in lowercase."""
+    return (
+        0 < len(name) <= LABEL_CHARS_MAX
+        and not name.strip(_LABEL_CHARS)
+        and not (name.startswith("-") or name.endswith("-"))
+    )
+
+
+def is_instance_id(name: str) -> bool:
+    """Returns whether `name` is a valid instance ID."""
+    return 0 < len(name) <= INSTANCE_ID_CHARS_MAX and not name.strip(_INSTANCE_ID_CHARS)
 
 
 def check_label(name: str, what: str) -> str:
@@ -95,7 +114,7 @@ def check_label(name: str, what: str) -> str:
             f"{what} name {_preview(name)} is too long: {len(name)} characters (limit "
             f"{LABEL_CHARS_MAX})"
         )
-    if not _LABEL.fullmatch(name):
+    if not is_label(name):
         raise ValidationError(
             f"{what} name {_preview(name)} is not a DNS label: use lower-case letters, digits and "
             "inner hyphens"
@@ -118,7 +137,7 @@ def check_instance_id(name: str) -> str:
             f"instance ID {_preview(name)} is too long: {len(name)} characters (limit "
             f"{INSTANCE_ID_CHARS_MAX})"
         )
-    if not _INSTANCE_ID.fullmatch(name):
+    if not is_instance_id(name):
         raise ValidationError(
             f"invalid instance ID {_preview(name)}: use only letters, digits and . _ : -"
         )
@@ -127,6 +146,12 @@ def check_instance_id(name: str) -> str:
 
 def _preview(name: str) -> str:
     return repr(name if len(name) <= LABEL_CHARS_MAX else name[:LABEL_CHARS_MAX] + "…")
+
+
+def new_instance_name(namespace: str, service: str, id_: str) -> InstanceName:
+    """Like `InstanceName(...)`, whose constructor is interpreted even in the compiled build."""
+    name: InstanceName = _new_tuple(InstanceName, (namespace, service, id_))
+    return name
 
 
 def instance_key(name: InstanceName) -> bytes:
@@ -163,7 +188,7 @@ def split_key(key: bytes) -> InstanceName:
     service = _service_before(before)
     if service is None or not id_.isascii():
         raise ValidationError(f"key {key!r:.200} is not <namespace>/<service>/<instance id>")
-    return InstanceName(service.namespace, service.service, check_instance_id(id_.decode()))
+    return new_instance_name(service.namespace, service.service, check_instance_id(id_.decode()))
 
 
 @lru_cache(maxsize=SERVICE_NAME_CACHE_SIZE)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.base.extension import instance_rules
-from kvstore.model.instances import REGISTERED, Instance, Reason, Status
+from kvstore.model.instances import REGISTERED, Instance, Reason, Status, replaced
 
 
 def after_register(requested: Instance, before: Instance | None, now_ms: int) -> Instance:
@@ -14,7 +14,8 @@ def after_register(requested: Instance, before: Instance | None, now_ms: int) ->
     previous run.
     """
     if before is None:
-        return requested._replace(
+        return replaced(
+            requested,
             reason=REGISTERED,
             changed_ms=now_ms,
             registered_ms=now_ms,
@@ -34,7 +35,8 @@ def after_register(requested: Instance, before: Instance | None, now_ms: int) ->
         requested.reported is before.reported and requested.reported is not Status.STARTING
     )
     keeps_results = requested.check is None and (checked or is_unchanged)
-    merged = requested._replace(
+    merged = replaced(
+        requested,
         reported=before.reported if checked else requested.reported,
         registered_ms=before.registered_ms,
         changed_ms=before.changed_ms,

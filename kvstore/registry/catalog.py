@@ -26,7 +26,6 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.base.extension import declared
 from kvstore.model import names
-from kvstore.model.fields import service_name
 from kvstore.model.instances import Instance, Reason
 from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.registry.catalog_content import CatalogContent
@@ -35,7 +34,6 @@ from kvstore.registry.catalog_entries import (
     Delta,
     SelfPreservationRecord,
     Service,
-    new_delta,
     recorded_reason,
 )
 from kvstore.registry.catalog_indexer import CatalogIndexer, Run, run_on_loop
@@ -170,7 +168,7 @@ class Catalog:
 
     def entry(self, name: InstanceName) -> CatalogEntry | None:
         """Returns an instance's entry, or None."""
-        service = self._content.services.get(service_name(name.namespace, name.service))
+        service = self._content.service_of(name)
         return service.entries.get(name.id) if service is not None else None
 
     def on_lease(self, lease: int) -> CatalogEntry | None:
@@ -294,10 +292,10 @@ class Catalog:
 
     # ---- member hooks --------------------------------------------------------------------
 
-    def expect(self, value: bytes, instance: Instance) -> None:
+    def expect(self, name: InstanceName, value: bytes, instance: Instance) -> None:
         """Registers an instance that is about to be written, so that its value need not be
         parsed."""
-        self._expected[instance.name] = (value, instance)
+        self._expected[name] = (value, instance)
 
     def cancel_expected(self, name: InstanceName) -> None:
         """Undoes `expect` after the write has succeeded or failed."""
@@ -395,7 +393,7 @@ _DEFAULTS = SelfPreservationSettings()
 
 def _as_deltas(entries: list[CatalogEntry]) -> Iterator[Delta]:
     for entry in entries:
-        yield new_delta((entry.revision, None, entry, None))
+        yield Delta(entry.revision, None, entry, None)
 
 
 def _as_changes(keys: dict[bytes, StoredKey]) -> Iterator[KeyChange]:

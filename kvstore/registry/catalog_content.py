@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from bisect import bisect_left, insort
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 from kvstore.base.parsing.go_values import json_object
 from kvstore.model import names
@@ -18,7 +18,6 @@ from kvstore.registry.catalog_entries import (
     Delta,
     SelfPreservationRecord,
     Service,
-    new_delta,
 )
 from kvstore.registry.catalog_tables import KeyTable, TableSpec
 from kvstore.registry.health.self_preservation import SelfPreservationSettings
@@ -48,6 +47,11 @@ class CatalogContent:
         """The keys outside the prefix of instances."""
         self._shared: dict[ServiceName, Service] = {}
         """The services of the content that this is a copy of. They are copied before a change."""
+
+    def service_of(self, name: InstanceName) -> Service | None:
+        """Returns the service of an instance, or None if it has no instances."""
+        # A plain tuple is an equal key, and is much cheaper to create.
+        return self.services.get(cast("ServiceName", (name.namespace, name.service)))
 
     def keys(self) -> Iterator[bytes]:
         """Yields all keys. The caller may delete those that it has received."""
@@ -122,8 +126,8 @@ class CatalogContent:
     def _instance(
         self, name: InstanceName, kv: Any, revision: int, recorded: Reason | None
     ) -> Delta | None:
-        of = service_name(name.namespace, name.service)
-        service = self.services.get(of)
+        service = self.service_of(name)
+        of = service.name if service is not None else service_name(name.namespace, name.service)
         if service is None:
             if kv is None:
                 return None
@@ -162,7 +166,7 @@ class CatalogContent:
             if not listed:
                 del self.by_namespace[of.namespace]
             self.floor = max(self.floor, revision)
-        return new_delta((revision, before, after, recorded))
+        return Delta(revision, before, after, recorded)
 
     def _settings(self, service: ServiceName, kv: Any) -> None:
         self.settings.pop(service, None)

@@ -9,11 +9,18 @@ result.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
-from typing import Any, Final, NamedTuple, cast
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, NamedTuple
 
-from kvstore.model.instances import REGISTERED, Instance, Reason, ValidationError, decode, encode
+from kvstore.model.instances import (
+    REGISTERED,
+    Instance,
+    Reason,
+    ValidationError,
+    decode,
+    encode,
+    replaced,
+)
 from kvstore.model.names import InstanceName, ServiceName
 from kvstore.model.times import milliseconds
 from kvstore.registry.lifecycle import WRITTEN_BY_CLIENT, deregistered, event_of, reason_of
@@ -43,11 +50,11 @@ def read(value: bytes, name: InstanceName) -> Instance:
     address, changed_at, durations, id_, lease = head.groups()
     before, _, rest = value[head.end() :].partition(_REGISTERED_AT)
     registered_at, after = rest[:_TIME_BYTES], rest[_TIME_BYTES:]
-    if id_ != name.id.encode() or _REGISTERED_AT in after:
+    if id_ != name.id.encode() or after.find(_REGISTERED_AT) >= 0:
         return decode(value, name)
     remainder = (durations, before, after)
     template = _templates.get(remainder)
-    if template is None or template.name.of != name.of:
+    if template is None or template.service != name.service or template.namespace != name.namespace:
         return _parse_fully(value, name, remainder)
     try:
         changed_ms = milliseconds(changed_at.decode())
@@ -55,7 +62,8 @@ def read(value: bytes, name: InstanceName) -> Instance:
         registered_ms = changed_ms if same else milliseconds(registered_at.decode())
     except ValidationError, UnicodeDecodeError:
         return decode(value, name)
-    return template._replace(
+    return replaced(
+        template,
         id=name.id,
         address=address.decode(),
         lease=int(lease, 16),
@@ -133,7 +141,7 @@ class CatalogEntry:
 
     @property
     def is_parsed(self) -> bool:
-        """Whether the value has been parsed. If not, `instance` takes 10 to 30 µs."""
+        """Whether the value has been parsed. If not, `instance` is slow."""
         return self._instance is not None or self._problem is not None
 
     @property
@@ -186,23 +194,29 @@ class SelfPreservationRecord(NamedTuple):
     """The record's JSON object, or an empty one if it is invalid."""
 
 
-class Delta(NamedTuple):
+class Delta:
     """A change to one instance. Watches and the history both take its name from here."""
 
-    revision: int
-    before: CatalogEntry | None
-    after: CatalogEntry | None
-    """None if the instance was removed."""
-    recorded: Reason | None
-    """The result of `recorded_reason`. If it is set, the name of a put does not depend on
-    `before`."""
+    __slots__ = ("after", "before", "name", "recorded", "revision")
 
-    @property
-    def name(self) -> InstanceName:
-        """The name of the instance."""
-        entry = self.after or self.before
+    def __init__(
+        self,
+        revision: int,
+        before: CatalogEntry | None,
+        after: CatalogEntry | None,
+        recorded: Reason | None,
+    ) -> None:
+        entry = after or before
         assert entry is not None
-        return entry.name
+        self.name: Final = entry.name
+        """The name of the instance."""
+        self.revision: Final = revision
+        self.before: Final = before
+        self.after: Final = after
+        """None if the instance was removed."""
+        self.recorded: Final = recorded
+        """The result of `recorded_reason`. If it is set, the name of a put does not depend on
+        `before`."""
 
     @property
     def reason(self) -> Reason:
@@ -230,10 +244,6 @@ class Delta(NamedTuple):
         if self.recorded is None and _is_valid(self.after) and not _is_valid(self.before):
             return "registered"
         return "updated" if event in FINAL_EVENTS else event
-
-
-new_delta: Final = cast("Callable[[Iterable[object]], Delta]", partial(tuple.__new__, Delta))
-"""A fast constructor that takes a sequence of all fields."""
 
 
 def _is_valid(entry: CatalogEntry | None) -> bool:

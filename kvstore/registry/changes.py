@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from kvstore.errors import (
     DISK_SPACE_LOW,
@@ -52,6 +52,7 @@ from kvstore.registry.errors import BATCH_REJECTED, TERM_ENDED, no_instance, not
 from kvstore.registry.health.reserve import is_health_change, submit_health, use_reserve
 from kvstore.registry.health.secrets import encrypt_checks
 from kvstore.registry.write_path import ConflictError, WritePath
+from kvstore.store.member.results import BatchResult
 from kvstore.store.member.stages import Trace, TraceScope, current_traces
 from kvstore.store.statemachine import BatchAction, BatchFailure, BatchItem, BatchOutcome
 from kvstore.store.statemachine.command import CommandKind
@@ -299,12 +300,17 @@ _SIZE_ERRORS: Final = (REQUEST_TOO_LARGE, NO_SPACE, DISK_SPACE_LOW)
 """Errors that can reject a batch whose items would succeed individually."""
 
 
-class _QueuedWrite(NamedTuple):
-    item: BatchItem
-    principal: Principal | None
-    if_term: int
-    future: asyncio.Future[tuple[int, BatchOutcome]]
-    traces: Sequence[Trace]
+class _QueuedWrite:
+    """An item, and the context of the request that waits for its outcome."""
+
+    __slots__ = ("future", "if_term", "item", "principal", "traces")
+
+    def __init__(self, item: BatchItem, future: asyncio.Future[tuple[int, BatchOutcome]]) -> None:
+        self.item = item
+        self.future = future
+        self.principal: Principal | None = PRINCIPAL.get()
+        self.if_term: int = IF_TERM.get()
+        self.traces: Sequence[Trace] = current_traces()
 
 
 class _AwaitedLeases:
@@ -331,8 +337,7 @@ class WriteBatcher:
     async def submit(self, item: BatchItem) -> tuple[int, BatchOutcome]:
         """Queues an item and returns the revision and its outcome."""
         loop = asyncio.get_running_loop()
-        future = loop.create_future()
-        waiting = _QueuedWrite(item, PRINCIPAL.get(), IF_TERM.get(), future, current_traces())
+        waiting = _QueuedWrite(item, loop.create_future())
         self._waiting.append(waiting)
         if self._send_handle is None:
             if self._in_flight:
@@ -375,44 +380,49 @@ class WriteBatcher:
         if batch:
             self._propose(batch)
 
-    def _propose(self, batch: Sequence[_QueuedWrite]) -> None:
-        def done(response: Any, error: EtcdError | None) -> None:
-            new_leases.close()
-            self._on_entry_done()
-            if error is None:
-                for each, outcome in zip(batch, response.outcomes, strict=True):
-                    if not each.future.done():
-                        each.future.set_result((response.revision, outcome))
-            elif len(batch) > 1 and error in _SIZE_ERRORS:
-                for each in batch:
-                    self._propose((each,))
-            else:
-                client_error = not_written(error)
-                for each in batch:
-                    if not each.future.done():
-                        # Create a separate exception for each waiter, because raising one attaches
-                        # a traceback.
-                        each.future.set_exception(
-                            EtcdError(
-                                client_error.code,
-                                client_error.message,
-                                outcome_known=client_error.outcome_known,
-                            )
-                        )
-
+    def _propose(self, batch: list[_QueuedWrite]) -> None:
+        first = batch[0]
         self._in_flight += 1
         # The leader starts the TTL of a new lease at once, but its holder first needs a response.
         new_leases = ExitStack()
         if leased := [each for each in batch if each.item.lease]:
             leases = _AwaitedLeases(leased)
-            new_leases.enter_context(
-                self._member.renewals.keeping_alive(leases, batch[0].principal)
-            )
+            new_leases.enter_context(self._member.renewals.keeping_alive(leases, first.principal))
         with TraceScope([trace for each in batch for trace in each.traces]):
-            items = [each.item for each in batch]
             self._member.kv.write_batch(
-                items, done, if_term=batch[0].if_term, principal=batch[0].principal
+                [each.item for each in batch],
+                partial(self._complete, batch, new_leases),
+                if_term=first.if_term,
+                principal=first.principal,
             )
+
+    def _complete(
+        self,
+        batch: list[_QueuedWrite],
+        new_leases: ExitStack,
+        result: BatchResult | None,
+        error: EtcdError | None,
+    ) -> None:
+        new_leases.close()
+        self._on_entry_done()
+        if error is None:
+            assert result is not None
+            for each, outcome in zip(batch, result.outcomes, strict=True):
+                if not each.future.done():
+                    each.future.set_result((result.revision, outcome))
+        elif len(batch) > 1 and error in _SIZE_ERRORS:
+            for each in batch:
+                self._propose([each])
+        else:
+            failure = not_written(error)
+            for each in batch:
+                if not each.future.done():
+                    # Each waiter needs its own exception, because raising one attaches a traceback.
+                    each.future.set_exception(
+                        EtcdError(
+                            failure.code, failure.message, outcome_known=failure.outcome_known
+                        )
+                    )
 
 
 def _entry_key(write: _QueuedWrite) -> tuple[bytes, int]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from kvstore.errors import Code, EtcdError
-from kvstore.model.instances import Instance
+from kvstore.model.instances import Instance, replaced
 from kvstore.registry.catalog import CatalogEntry
 
 TOKEN_CHARS_MAX: Final = 64
@@ -49,7 +49,7 @@ def with_token(instance: Instance, token: str) -> Instance:
     if token == token_of(instance):
         return instance
     extra = {name: value for name, value in instance.extra.items() if name != _FIELD}
-    return instance._replace(extra={**extra, _FIELD: token} if token else extra)
+    return replaced(instance, extra={**extra, _FIELD: token} if token else extra)
 
 
 def superseded(instance: Instance) -> EtcdError:

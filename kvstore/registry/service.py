@@ -19,7 +19,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.errors import NO_SPACE, Code, EtcdError
 from kvstore.model.checks.addresses import BadAddressError, default_instance_id, split_address
-from kvstore.model.instances import Instance, Status, check, check_length, encode, ports_in_order
+from kvstore.model.instances import (
+    Instance,
+    Status,
+    check,
+    check_length,
+    encode,
+    ports_in_order,
+    replaced,
+)
 from kvstore.model.limits import DEFAULT_TTL_S, REASON_CHARS_MAX
 from kvstore.model.names import (
     DEFAULT_NAMESPACE,
@@ -135,7 +143,8 @@ class RegistryService:
             )
         lease = 0 if persistent else self.member.leases.new_id()
         address, ports = address_and_ports(requested)
-        requested = requested._replace(
+        requested = replaced(
+            requested,
             id=requested.id or default_instance_id(requested.service, address, ports),
             address=address,
             ports=ports,
@@ -150,7 +159,7 @@ class RegistryService:
         permit_key(self.member, key)
         if owner is not None:
             requested = with_token(requested, owner.token)
-        attempt = partial(self._try_to_register, requested, owner, caught_up, only_at)
+        attempt = partial(self._try_to_register, name, requested, owner, caught_up, only_at)
         if only_at is not None:
             return await attempt()
         if self.catalog.entry(name) is None:
@@ -203,7 +212,12 @@ class RegistryService:
             raise NO_CHECKERS
 
     async def _try_to_register(
-        self, requested: Instance, owner: Owner | None, caught_up: bool, only_at: int | None
+        self,
+        name: InstanceName,
+        requested: Instance,
+        owner: Owner | None,
+        caught_up: bool,
+        only_at: int | None,
     ) -> RegisterResult:
         """Makes one attempt."""
         await self._require_declared_namespace(requested.namespace)
@@ -212,26 +226,27 @@ class RegistryService:
             key = await self.member.users.check_key()
             requested = encrypt_checks(decrypt_checks(requested, key), key)
         await self.catalog.wait_in_sync()
-        if requested.lease in self.member.machine.leases:  # a client has granted that ID meanwhile
+        if requested.lease and requested.lease in self.member.machine.leases:
+            # A client has granted that ID meanwhile.
             requested = requested._replace(lease=self.member.leases.new_id())
         if owner is not None and owner.lease:
-            successor = await self._successor(requested.name, owner)
+            successor = await self._successor(name, owner)
             if successor is not None and not (
                 successor.valid_instance.silent or successor.valid_instance.stale
             ):
                 raise superseded(successor.valid_instance)
-        entry = self.catalog.entry(requested.name)
+        entry = self.catalog.entry(name)
         if only_at is not None and only_at != (entry.revision if entry is not None else 0):
             raise ConflictError
         before = entry.instance if entry is not None else None
         try:
-            return await self._write_registration(requested, entry, caught_up)
+            return await self._write_registration(name, requested, entry, caught_up)
         except EtcdError as error:
             if error != NO_SPACE or before is None or token_of(before) == token_of(requested):
                 raise
         # Without the reserve, a restarted process can still adopt an unchanged registration.
         adopted = with_token(requested, token_of(before))
-        return await self._write_registration(adopted, entry, caught_up)
+        return await self._write_registration(name, adopted, entry, caught_up)
 
     async def _successor(self, name: InstanceName, owner: Owner | None) -> CatalogEntry | None:
         """Returns the registration under this name if it belongs to a process other than `owner`.
@@ -246,10 +261,9 @@ class RegistryService:
         return entry if is_foreign(entry, owner) else None
 
     async def _write_registration(
-        self, requested: Instance, entry: CatalogEntry | None, caught_up: bool
+        self, name: InstanceName, requested: Instance, entry: CatalogEntry | None, caught_up: bool
     ) -> RegisterResult:
         """Replaces `entry`. Raises `ConflictError` if it has changed in the meantime."""
-        name = requested.name
         before = entry.instance if entry is not None else None
         action = BatchAction.PUT_NEW_LEASE if requested.lease else BatchAction.PUT_KEEP
         if (
@@ -260,7 +274,7 @@ class RegistryService:
         ):
             # Reuse the lease, so that its holder's heartbeats continue to work.
             action = BatchAction.PUT_KEEP
-            requested = with_token(requested._replace(lease=entry.lease), token_of(before))
+            requested = with_token(replaced(requested, lease=entry.lease), token_of(before))
         after = after_register(requested, before, self.member.wall_ms())
         if entry is not None and after is before:
             # Only a registration as UP revives an instance that has expired since the catch-up.
@@ -278,7 +292,7 @@ class RegistryService:
             after.ttl_s + after.grace_s,
             after.reason.line,
         )
-        self.catalog.expect(value, after)
+        self.catalog.expect(name, value, after)
         try:
             if entry is not None and entry.lease and not after.lease:
                 revision = await self._writer.submit_detached(entry, value)

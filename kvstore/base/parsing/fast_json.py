@@ -1,4 +1,4 @@
-"""Parses JSON with orjson, in half of the standard library's time.
+"""Parses and serializes JSON with orjson, which is several times as fast as the standard library.
 
 Equal keys share one string across calls, through a cache of fixed size. Values are not cached.
 """
@@ -17,6 +17,9 @@ _LEVELS_MAX: Final = 1024
 """The depth that orjson accepts. That of `json` depends on the size of the process's stack."""
 _DIGITS_TO_ZEROS: Final = bytes.maketrans(b"123456789", b"000000000")
 _LONG_NUMBER: Final = b"0" * len(str(2**63))
+_CANONICAL: Final = json.JSONEncoder(
+    check_circular=False, ensure_ascii=False, sort_keys=True, separators=(",", ":")
+)
 
 
 def loads_input(data: bytes) -> Any:
@@ -49,9 +52,38 @@ def loads(data: bytes, *, strict_unicode: bool = False) -> Any:
     return parsed
 
 
+def dumps(value: Any, errors: str = "strict") -> bytes:
+    """Serializes a value for storage: compact, with sorted keys, and in UTF-8.
+
+    Returns the bytes that `json` produces, and raises what it raises, because members of all
+    versions must store equal values alike. `errors` handles unpaired surrogates, as in
+    `str.encode`.
+    """
+    try:
+        encoded = orjson.dumps(value, option=orjson.OPT_SORT_KEYS)
+        if not _has_float(value):  # orjson formats exponents and NaN differently.
+            return encoded
+    except orjson.JSONEncodeError:
+        pass
+    return _CANONICAL.encode(value).encode("utf-8", errors)
+
+
+def _has_float(value: object) -> bool:
+    """Searches a value that orjson has accepted, which limits its depth."""
+    if isinstance(value, dict):
+        for item in value.values():
+            if not isinstance(item, str) and _has_float(item):
+                return True
+    elif isinstance(value, (list, tuple)):
+        for item in value:
+            if not isinstance(item, str) and _has_float(item):
+                return True
+    return isinstance(value, float)
+
+
 def _has_long_number(data: bytes) -> bool:
     """Returns whether there are enough consecutive digits to exceed 64 bits, even in a string."""
-    return _LONG_NUMBER in data.translate(_DIGITS_TO_ZEROS)
+    return data.translate(_DIGITS_TO_ZEROS).find(_LONG_NUMBER) >= 0
 
 
 def _check_depth(data: bytes) -> None:

@@ -43,7 +43,7 @@ from kvstore.frontends.dns.names import (
     wire_name,
 )
 from kvstore.frontends.dns.records import Record
-from kvstore.frontends.dns.reverse import IndexKey, address_keys
+from kvstore.frontends.dns.reverse import ADDRESS, IndexedField, IndexKey
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.model.instances import Instance, Status
 from kvstore.model.names import InstanceName, ServiceName
@@ -134,6 +134,9 @@ class InstanceSelection(NamedTuple):
 class AnswerBuilder:
     """Builds answers from the current catalog."""
 
+    indexed_fields: tuple[IndexedField, ...] = (ADDRESS,)
+    """The fields by which `candidates` finds instances."""
+
     def __init__(
         self,
         settings: DnsSettings,
@@ -145,8 +148,8 @@ class AnswerBuilder:
         self.settings = settings
         self.services = services
         self._find_at = find
-        """Returns candidate instances for one of the `index_keys`, to be verified against the
-        catalog."""
+        """Returns candidate instances for a key of the `indexed_fields`, to be verified against
+        the catalog."""
         main = settings.main.wire
         self._name_server = b"\x02ns" + main
         self._hostmaster = b"\x0ahostmaster" + main
@@ -369,10 +372,6 @@ class AnswerBuilder:
         return bytes((len(label),)) + label + parsed.domain
 
     # ---- addresses -------------------------------------------------------------------------
-
-    def index_keys(self, value: bytes) -> set[IndexKey]:
-        """Returns the keys under which `candidates` finds the instance stored as `value`."""
-        return address_keys(value)
 
     def candidates(self, key: IndexKey) -> Iterator[Instance]:
         """Yields the visible instances that the index lists under a key."""

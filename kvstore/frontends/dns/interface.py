@@ -32,7 +32,7 @@ from kvstore.frontends.dns.names import (
     wire_name,
 )
 from kvstore.frontends.dns.responder import Responder
-from kvstore.frontends.dns.reverse import IndexKey
+from kvstore.frontends.dns.reverse import IndexedField
 from kvstore.frontends.dns.server import DnsServer
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.registry.catalog_indexer import Run
@@ -52,7 +52,7 @@ __all__ = (
     "DnsServer",
     "DnsSettings",
     "FAR",
-    "IndexKey",
+    "IndexedField",
     "InstanceSelection",
     "Instances",
     "NAME_BYTES_MAX",

@@ -163,8 +163,11 @@ def host_wire(host: str) -> bytes | None:
 
 def packed_address(address: str) -> bytes | None:
     """Returns the 4 or 16 bytes of an IP address, or None if it is invalid."""
+    is_v6 = ":" in address
+    if not (is_v6 or address[:1].isdigit()):  # Host names are common, and an exception is slow.
+        return None
     try:
-        return socket.inet_pton(socket.AF_INET6 if ":" in address else socket.AF_INET, address)
+        return socket.inet_pton(socket.AF_INET6 if is_v6 else socket.AF_INET, address)
     except OSError, ValueError:
         return None
 

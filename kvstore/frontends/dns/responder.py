@@ -28,7 +28,7 @@ from kvstore.frontends.dns.limits import (
 from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.name_sources import Deferred, QuerySource, RemoteSource
 from kvstore.frontends.dns.names import NameKind, ParsedName, read_name
-from kvstore.frontends.dns.reverse import IndexKey, ReverseIndex
+from kvstore.frontends.dns.reverse import IndexedField, ReverseIndex
 from kvstore.frontends.dns.settings import DnsSettings
 from kvstore.frontends.dns.wire import (
     EncodedAnswer,
@@ -79,7 +79,7 @@ class Responder:
         self._catalog = catalog
         self._run = run
         self._counts = counts
-        self._reverse = ReverseIndex(catalog, run, self._index_keys)
+        self._reverse = ReverseIndex(catalog, run, self._indexed_fields)
         self.authorized_catalog = AuthorizedCatalog(catalog, settings.user)
         self.use_builder(AnswerBuilder)
         self.zones = dict(settings.zones)
@@ -108,8 +108,8 @@ class Responder:
             self._settings, self.authorized_catalog, self._reverse.find, getrandbits
         )
 
-    def _index_keys(self, value: bytes) -> set[IndexKey]:
-        return self._answers.index_keys(value)
+    def _indexed_fields(self) -> tuple[IndexedField, ...]:
+        return self._answers.indexed_fields
 
     def start(self) -> None:
         """Starts following the catalog."""

@@ -139,8 +139,8 @@ class ExpiryManager:
         self._active: dict[ServiceName, None] = {}
         """Services whose self-preservation state is not idle."""
         self._pending: dict[InstanceName, list[CatalogEntry]] = {}
-        """New or changed instances that have not been processed yet, each with its previous
-        entries."""
+        """New or changed instances with a lease that have not been processed yet, each with its
+        previous entries."""
         self._confirmed: set[int] = set()
         self._todo: OrderedDict[int, None] = OrderedDict()
         """Leases of instances that may need a write."""
@@ -403,11 +403,11 @@ class ExpiryManager:
                 self._request_review(delta.name.of)
             if before is not None and (after is None or after.lease != before.lease):
                 self._untrack(before.lease, before.name)
-            if after is not None and not self._is_own_write(after):
+            if after is not None and after.lease and not self._is_own_write(after):
                 previous_entries = self._pending.setdefault(after.name, [])
                 if before is not None:
                     previous_entries.append(before)
-                if after.lease and (before is None or after.lease != before.lease):
+                if before is None or after.lease != before.lease:
                     self._has_work.set()
 
     def _is_own_write(self, entry: CatalogEntry) -> bool:

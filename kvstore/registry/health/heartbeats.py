@@ -99,7 +99,7 @@ class Heartbeats:
         revives: bool = True,
     ) -> AbstractContextManager[None]:
         """Keeps these instances alive while their heartbeat waits for this member to catch up."""
-        leases = [*leases, *map(self._lease_of, names)]
+        leases = [*leases, *[self._lease_of(name) for name in names]]
         return self._member.renewals.keeping_alive(leases, principal, revives)
 
     async def renew(self, name: InstanceName, permitted: bool, revives: bool) -> bool:
@@ -107,10 +107,14 @@ class Heartbeats:
 
         Unless `revives`, an instance that has missed its heartbeat stays DOWN until it is written.
         """
+        lease = self._lease_of(name)
+        if revives and self._catalog.on_lease(lease) and self._member.leases.try_renew(lease):
+            self._claim((name,))
+            return True
         if not revives:
             renewals = self._member.renewals
             try:
-                if await renewals.extend(self._lease_of(name), permitted):
+                if await renewals.extend(lease, permitted):
                     self._claim((name,))
                     return True
                 await self._catalog.catch_up()

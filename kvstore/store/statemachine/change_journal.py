@@ -78,6 +78,9 @@ class JournalExtent(NamedTuple):
 
 
 EMPTY: Final = JournalExtent(0, 0, 0, 0)
+_CAUSES: Final = {int(cause): cause for cause in ChangeCause}
+_pack: Final = msgpack.Packer().pack
+"""Like `msgpack.packb`, which allocates a large buffer for each call."""
 
 
 class Journal:
@@ -121,7 +124,7 @@ class Journal:
     def append(self, main: int, sub: int, op: int, key: bytes, value: bytes) -> None:
         """Records one change."""
         record = (self.clock_ms, op, key, value, self.cause, self.reason, self._age_ms)
-        self._txn.put(JOURNAL, revision_key(main, sub), msgpack.packb(record))
+        self._txn.put(JOURNAL, revision_key(main, sub), _pack(record))
         if not self._count:
             self._oldest_ms = self._age_ms
         self._count += 1
@@ -169,7 +172,9 @@ def load_extent(txn: ReadTxn, clock_ms: int, age_ms: int) -> JournalExtent:
 def _read(at: bytes, record: bytes) -> JournalRecord:
     time_ms, op, key, value, cause, reason, _ = msgpack.unpackb(record)
     main, sub = int.from_bytes(at[:8]), int.from_bytes(at[8:])
-    return JournalRecord(main, sub, time_ms, op, key, value, ChangeCause(cause), reason)
+    fields = main, sub, time_ms, op, key, value, _CAUSES[cause], reason
+    decoded: JournalRecord = new_tuple(JournalRecord, fields)
+    return decoded
 
 
 def journal_scan(

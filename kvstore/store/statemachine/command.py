@@ -16,6 +16,8 @@ from typing import Final, NamedTuple, cast
 
 import msgpack
 
+from raft.types import new_tuple
+
 
 class CommandKind(IntEnum):
     """The kinds of commands. The values are persisted and never reused.
@@ -159,6 +161,8 @@ _new_command: Final = cast("Callable[[Iterable[object]], Command]", partial(tupl
 """Creates a Command from a sequence of fields, bypassing the constructor like
 `raft.types.new_entry`."""
 
+_pack: Final = msgpack.Packer().pack
+"""Like `msgpack.packb`, which allocates a large buffer for each call."""
 _HEAD: Final = struct.Struct(">BQ")
 _HEAD_BYTES: Final = 9
 
@@ -240,7 +244,7 @@ def batch_payload(
     effect only if its entry has that term. With `final_ttls`, the TTLs are final. Without it, as in
     logs from early versions, each member applies its own minimum TTL.
     """
-    packed: bytes = msgpack.packb([time_ms, if_term, items])
+    packed: bytes = _pack([time_ms, if_term, items])
     return _FINAL_TTLS + packed[1:] if final_ttls else packed
 
 
@@ -279,24 +283,31 @@ def batch_length(payload: bytes) -> int:
 
 _BATCH_HEAD_BYTES: Final = 32
 """Enough bytes to cover the time, the term and the item count."""
-_ITEM_TYPES: Final = [bytes, int, int, bytes, int, int, str]
+_ITEM_TYPES: Final = (bytes, int, int, bytes, int, int, str)
 
 
 def _batch_item(fields: object) -> BatchItem:
-    if not isinstance(fields, list) or list(map(type, fields)) != _ITEM_TYPES:
+    if not isinstance(fields, list) or not _has_types(fields, _ITEM_TYPES):
         raise CommandError(f"invalid batch item: {reprlib.repr(fields)}")
-    return BatchItem._make(fields)
+    item: BatchItem = new_tuple(BatchItem, fields)
+    return item
+
+
+def _has_types(values: list[object], types: tuple[type, ...]) -> bool:
+    return len(values) == len(types) and all(
+        type(value) is types[position] for position, value in enumerate(values)
+    )
 
 
 def outcomes_body(outcomes: Sequence[tuple[int, int]]) -> bytes:
     """Encodes the result of a BATCH: (failure, revision) for each item, in order."""
-    return cast("bytes", msgpack.packb(outcomes))
+    return cast("bytes", _pack(outcomes))
 
 
 def read_outcomes(body: bytes) -> list[BatchOutcome]:
     """Decodes an `outcomes_body`."""
-    fields = msgpack.unpackb(body)
-    return [BatchOutcome(_FAILURES[failure], revision) for failure, revision in fields]
+    fields: list[list[int]] = msgpack.unpackb(body)
+    return [new_tuple(BatchOutcome, (_FAILURES[each[0]], each[1])) for each in fields]
 
 
 _FAILURES: Final = {int(failure): failure for failure in BatchFailure}

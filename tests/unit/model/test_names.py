@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import re
+from itertools import product
+
 import pytest
 
 from kvstore.model import names
-from kvstore.model.names import InstanceName, ServiceName, ValidationError
+from kvstore.model.names import InstanceName, ServiceName, ValidationError, is_instance_id, is_label
 from kvstore.store.statemachine import StateMachineConfig
 
 
@@ -84,3 +87,11 @@ def test_checker_keys() -> None:
     for wrong in (b"", b"AB", b"ab/1", b"0123456789abcdef0", b"x", b"\xff"):
         with pytest.raises(ValidationError):
             names.checker_of_key(names.CHECKERS_PREFIX + wrong)
+
+
+def test_labels_and_ids_follow_their_grammar() -> None:
+    chars = [*map(chr, range(0x100)), "\u0661", "\ud800"]
+    names = [form.format(char) for char, form in product(chars, ("{}", "a{}", "{}a", "a{}a"))]
+    for name in (*names, "", "a" * 63, "a" * 64, "a" * 128, "a" * 129):
+        assert is_label(name) == bool(re.fullmatch(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", name))
+        assert is_instance_id(name) == bool(re.fullmatch(r"[A-Za-z0-9._:-]{1,128}", name))

@@ -6,7 +6,6 @@ instances, their order and the TTL.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Mapping
 from ipaddress import ip_address
 from sys import intern
@@ -32,7 +31,7 @@ from kvstore.frontends.dns.interface import (
     A,
     AnswerBuilder,
     DnsAnswer,
-    IndexKey,
+    IndexedField,
     InstanceSelection,
     NameKind,
     ParsedName,
@@ -48,12 +47,20 @@ from kvstore.model.instances import Instance, Status
 from kvstore.model.interface import NODES_PREFIX, WEIGHT_MAX, routable
 
 _ADDRESS_TAGS: Final[Mapping[int, str]] = {A: "lan_ipv4", AAAA: "lan_ipv6"}
-_CONSUL_FIELD: Final = f'"{CONSUL_KEY}"'.encode()
-_NODE_FIELD: Final = re.compile(rb'"node"\s*:\s*"([^"\\]{1,255})"')
+
+
+def _node_key(name: str) -> bytes | str:
+    """Returns a node's lowercase name, in binary form if it is an address."""
+    return packed_address(name) or name.lower()
 
 
 class ConsulAnswerBuilder(AnswerBuilder):
     """Builds answers as Consul does for the instances that its API registered."""
+
+    indexed_fields = (
+        *AnswerBuilder.indexed_fields,
+        IndexedField("node", _node_key, within=CONSUL_KEY),
+    )
 
     def fill(self, answer: DnsAnswer, parsed: ParsedName, owner: bytes, kind: int) -> bool:
         fill = self._fill_node if parsed.target is NameKind.NODE else super().fill
@@ -130,15 +137,6 @@ class ConsulAnswerBuilder(AnswerBuilder):
         names_node = is_of_node and isinstance(parsed.zone, ConsulZone)
         node = self._node_name(node_of(instance)) if names_node else None
         return node or super().srv_target(parsed, instance, address, packed)
-
-    def index_keys(self, value: bytes) -> set[IndexKey]:
-        """Adds a Consul service's node: its lowercase name, in binary form if it is an address."""
-        keys = super().index_keys(value)
-        if _CONSUL_FIELD in value:
-            for name in _NODE_FIELD.findall(value):
-                node = name.decode("utf-8", "replace").lower()
-                keys.add(packed_address(node) or node)
-        return keys
 
     def at_address(self, packed: bytes) -> tuple[list[bytes], Iterable[Instance]]:
         """As in Consul, a node hides the services at its address, and health does not matter."""

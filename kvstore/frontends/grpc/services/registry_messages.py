@@ -26,7 +26,7 @@ from kvstore.model.instances import (
     results_of,
 )
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX, DEFAULT_GRACE_S, TAGS_MAX
-from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName
+from kvstore.model.names import DEFAULT_NAMESPACE, InstanceName, ServiceName, new_instance_name
 from kvstore.model.routability import StandbyRule
 from kvstore.model.times import milliseconds
 from kvstore.pb import registry_pb2 as pb
@@ -54,7 +54,7 @@ def service_name(message: Any) -> ServiceName:
 
 def instance_name(message: Any) -> InstanceName:
     """Returns the InstanceName in a message. The service and ID may be empty."""
-    return InstanceName(message.namespace or DEFAULT_NAMESPACE, message.service, message.id)
+    return new_instance_name(message.namespace or DEFAULT_NAMESPACE, message.service, message.id)
 
 
 def scope_of(message: Any) -> Scope:
@@ -98,15 +98,17 @@ def selection_of(message: Any) -> Selection:
 def instance_of(message: Any) -> Instance:
     """Converts the Instance message of a registration, ignoring output-only fields. Raises
     Invalid."""
-    name = instance_name(message.name)
+    # Slices are lists. Iterating over a repeated field itself is slower, because it ends with an
+    # exception, and so is converting a map with `dict`.
+    name, metadata = instance_name(message.name), message.metadata
     ports: dict[str, int] = {}
-    for port in message.ports:
+    for port in message.ports[:]:
         if port.name in ports:
             raise ValidationError(f"duplicate port name {port.name!r}")
         ports[port.name] = port.number
     reported = status_of(message.reported, "reported") if message.reported else Status.UP
     try:
-        checks = tuple(check_from_json(_check_json(check)) for check in message.checks)
+        checks = tuple([check_from_json(_check_json(check)) for check in message.checks[:]])
     except BadCheckError as error:
         raise ValidationError(str(error)) from None
     return Instance(
@@ -119,9 +121,8 @@ def instance_of(message: Any) -> Instance:
         region=message.region,
         version=message.version,
         weight=message.weight if message.HasField("weight") else 1,
-        tags=tuple(message.tags),
-        # Testing a protobuf map for emptiness is faster than iterating over it.
-        metadata=dict(message.metadata) if message.metadata else {},
+        tags=tuple(message.tags[:]),
+        metadata={key: metadata[key] for key in metadata} if metadata else {},
         reported=reported,
         ttl_s=message.ttl_s,
         grace_s=message.grace_s if message.HasField("grace_s") else DEFAULT_GRACE_S,
@@ -190,7 +191,9 @@ def _check_json(message: Any) -> dict[str, Any]:
 def instance_message(entry: CatalogEntry) -> Any:
     """Returns an Instance message. If the stored value is invalid, it has only a name and
     revisions."""
-    message = pb.Instance(lease=entry.lease, mod_revision=entry.revision)
+    message = pb.Instance()
+    message.lease = entry.lease
+    message.mod_revision = entry.revision
     message.create_revision = entry.created
     if entry.instance is None:
         _set_name(message.name, entry.name)
@@ -219,7 +222,9 @@ def fill_instance(message: Any, instance: Instance) -> None:
     if instance.tags:
         message.tags.extend(instance.tags)
     if instance.metadata:
-        message.metadata.update(instance.metadata)
+        metadata = message.metadata
+        for key, value in instance.metadata.items():  # `update` is implemented in Python.
+            metadata[key] = value
     status = instance.status
     message.status = _NUMBERS[status]
     message.routable = status in ROUTABLE
@@ -232,7 +237,8 @@ def fill_instance(message: Any, instance: Instance) -> None:
         message.drain_s = instance.drain_s
     message.registered_at_ms = instance.registered_ms
     message.changed_at_ms = instance.changed_ms
-    message.reason.code, message.reason.text = instance.reason
+    reason = message.reason
+    reason.code, reason.text = instance.reason
     for result in results_of(instance.check):
         message.check_results.add(
             name=result.name,
@@ -290,7 +296,7 @@ def encoded_instances(
     """Encodes a repeated field of instances. Those that `standby` excludes are marked as not
     routable."""
     if standby is None or not any(standby):
-        return b"".join(length_delimited(field, _encoded_instance(entry)) for entry in entries)
+        return b"".join([length_delimited(field, _encoded_instance(entry)) for entry in entries])
     return b"".join(
         length_delimited(
             field,

@@ -1,4 +1,4 @@
-"""Compares the reader of stored values with the standard library, and tests that of requests."""
+"""Compares the codec of stored values with the standard library, and tests the request parser."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from kvstore.base.parsing.fast_json import loads, loads_input
+from kvstore.base.parsing.fast_json import dumps, loads, loads_input
 
 DOCUMENTS = (
     b'{"b":1,"a":[true,false,null],"b":{"":"x"}}\r\n',
@@ -45,6 +45,19 @@ def test_results_and_errors_are_those_of_the_standard_library(count: int) -> Non
             mutated[start : start + rng.randint(0, 2)] = inserted
         data = bytes(mutated)
         assert outcome(loads, data) == outcome(json.loads, data), data
+
+
+def test_values_are_serialized_as_by_the_standard_library() -> None:
+    chars = [*map(chr, range(0x100)), "\u2028", "\ud7ff", "\ue000", "\uffff", "😀"]
+    values: list[object] = [json.loads(each) for each in DOCUMENTS if each]
+    values += [dict.fromkeys(reversed(chars), "".join(chars)), {2: None, 1: True}, (1, (1e16,))]
+    values += [json.loads(LARGE[0]), 2**64 - 1, 2**64, -(2**63), -(2**63) - 1, 1e-7, float("nan")]
+    for value in values:
+        for each in (value, {"b": [value], "a": ()}):
+            text = json.dumps(each, ensure_ascii=False, sort_keys=True, separators=(",", ":"))
+            assert dumps(each, "replace") == text.encode(errors="replace")
+    with pytest.raises(UnicodeEncodeError):
+        dumps(["\ud800"])
 
 
 @pytest.mark.parametrize("other", [b"1", b"NaN", b"18446744073709551616"])

@@ -100,6 +100,26 @@ def test_only_consul_services_are_indexed_by_node() -> None:
     assert {each.id for each in responder._reverse.find(b"\x0a\0\0\x09")} == {"a"}
 
 
+@pytest.mark.parametrize(
+    ("value", "keys"),
+    [
+        (b'{"consul":{"node":"node"}}', {"node"}),
+        (b'{"consul":{"node"\t:\n"A"},"x":{"node":"b"}}', {"a", "b"}),
+        (b'{"consul":{"node":"::1"},"address":"::1"}', {bytes(15) + b"\1"}),
+        (b'{"tags":["address","10.0.0.1"],"address":"10.0.0.2"}', {b"\x0a\0\0\2"}),
+        (b'{"consul":{"node":"a\\"b","node":"","node":1,"node":"%b"}}' % (b"a" * 256), set()),
+        *((each, set()) for each in (b'"address"', b'"address":', b'"address":"10.0.0.1')),
+    ],
+)
+def test_reverse_index_searches_any_value(value: bytes, keys: set[object]) -> None:
+    there, name = FakeCatalog(), InstanceName("default", "payment", "a")
+    index = ResponderHarness(there).responder._reverse
+    there.write((name, value))
+    assert set(index._names) == keys
+    there.remove(name)
+    assert not index._names
+
+
 def test_servfail_until_catalog_is_loaded() -> None:
     there = FakeCatalog()
     desk = ResponderHarness(there)
