@@ -211,7 +211,7 @@ class Instance(NamedTuple):
         if (
             after.check is None
             or _statuses(after) == _statuses(self)
-            or len(fast_json.dumps(_stored_json(after), "replace")) <= limits.VALUE_BYTES_MAX
+            or len(_serialize(after, "replace")) <= limits.VALUE_BYTES_MAX
         ):
             return after
         results = {
@@ -309,7 +309,7 @@ def encode(instance: Instance, limit: int = limits.VALUE_BYTES_MAX) -> bytes:
     """Serializes an instance for storage. Raises `ValidationError` if it exceeds `limit` bytes or
     the nesting limit. A status change without output may use half of `HEARTBEAT_STATE_BYTES`."""
     try:
-        value = fast_json.dumps(_stored_json(instance))
+        value = _serialize(instance)
     except UnicodeEncodeError as error:
         raise ValidationError("instance contains invalid Unicode") from error
     except RecursionError:
@@ -341,6 +341,14 @@ def _check_nesting(value: bytes, data: Mapping[str, Any]) -> None:
 def encode_stored(instance: Instance) -> bytes:
     """Like `encode` for an instance that has been stored, and may have missed a heartbeat since."""
     return encode(instance, limits.VALUE_BYTES_MAX + limits.HEARTBEAT_STATE_BYTES)
+
+
+def _serialize(instance: Instance, errors: str = "strict") -> bytes:
+    data = _stored_json(instance)
+    untyped = [data.get("check")]
+    if instance.extra:
+        untyped += [data.get(name) for name in instance.extra]
+    return fast_json.dumps(data, untyped, errors)
 
 
 def _stored_json(instance: Instance) -> dict[str, Any]:

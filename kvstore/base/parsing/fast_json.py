@@ -52,16 +52,16 @@ def loads(data: bytes, *, strict_unicode: bool = False) -> Any:
     return parsed
 
 
-def dumps(value: Any, errors: str = "strict") -> bytes:
+def dumps(value: Any, untyped: object, errors: str = "strict") -> bytes:
     """Serializes a value for storage: compact, with sorted keys, and in UTF-8.
 
     Returns the bytes that `json` produces, and raises what it raises, because members of all
-    versions must store equal values alike. `errors` handles unpaired surrogates, as in
-    `str.encode`.
+    versions must store equal values alike. `untyped` has the parts of `value` that may contain a
+    float. `errors` handles unpaired surrogates, as in `str.encode`.
     """
     try:
         encoded = orjson.dumps(value, option=orjson.OPT_SORT_KEYS)
-        if not _has_float(value):  # orjson formats exponents and NaN differently.
+        if not _has_float(untyped):  # orjson formats exponents and NaN differently.
             return encoded
     except orjson.JSONEncodeError:
         pass

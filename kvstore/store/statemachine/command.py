@@ -283,19 +283,28 @@ def batch_length(payload: bytes) -> int:
 
 _BATCH_HEAD_BYTES: Final = 32
 """Enough bytes to cover the time, the term and the item count."""
-_ITEM_TYPES: Final = (bytes, int, int, bytes, int, int, str)
+_ITEM_FIELDS: Final = len(BatchItem._fields)
 
 
 def _batch_item(fields: object) -> BatchItem:
-    if not isinstance(fields, list) or not _has_types(fields, _ITEM_TYPES):
+    if not isinstance(fields, list) or not _is_batch_item(fields):
         raise CommandError(f"invalid batch item: {reprlib.repr(fields)}")
     item: BatchItem = new_tuple(BatchItem, fields)
     return item
 
 
-def _has_types(values: list[object], types: tuple[type, ...]) -> bool:
-    return len(values) == len(types) and all(
-        type(value) is types[position] for position, value in enumerate(values)
+def _is_batch_item(fields: list[object]) -> bool:
+    if len(fields) != _ITEM_FIELDS:
+        return False
+    key, expected_mod, action, value, lease, ttl_s, reason = fields
+    return (
+        type(key) is bytes
+        and type(expected_mod) is int
+        and type(action) is int
+        and type(value) is bytes
+        and type(lease) is int
+        and type(ttl_s) is int
+        and type(reason) is str
     )
 
 

@@ -6,6 +6,7 @@ import json
 import random
 from collections.abc import Callable
 from itertools import product
+from types import MappingProxyType
 from typing import Any
 
 from kvstore.model import instances as model
@@ -91,13 +92,15 @@ def test_the_same_one_of_several_errors_is_reported(count: int) -> None:
         assert_read_alike({**rng.choice((MINIMAL, COMPLETE)), **changes})
 
 
-def test_any_extra_data_is_stored_as_by_the_standard_library() -> None:
-    for name, value in product(("a", "consul", "eureka", "lease", "zone", "zz"), VALUES):
-        each = instance(extra={name: {"in": [value, 1e16]} if value == 1 else value})
-        text = json.dumps(
-            model.to_json(each), ensure_ascii=False, sort_keys=True, separators=(",", ":")
-        )
-        assert encode(each) == text.encode()
+def test_any_untyped_data_is_stored_as_by_the_standard_library() -> None:
+    names = ("a", "check", "consul", "eureka", "lease", "zone", "zz")
+    for name, value in product(names, (*VALUES, 1e16, {"in": [1e-7]}, float("inf"))):
+        data = MappingProxyType({name: value})
+        for each in (instance(extra=data), instance(check=data)):
+            text = json.dumps(
+                model.to_json(each), ensure_ascii=False, sort_keys=True, separators=(",", ":")
+            )
+            assert encode(each) == text.encode()
 
 
 def test_the_characters_of_a_stored_address() -> None:

@@ -55,9 +55,9 @@ def test_values_are_serialized_as_by_the_standard_library() -> None:
     for value in values:
         for each in (value, {"b": [value], "a": ()}):
             text = json.dumps(each, ensure_ascii=False, sort_keys=True, separators=(",", ":"))
-            assert dumps(each, "replace") == text.encode(errors="replace")
+            assert dumps(each, value, "replace") == text.encode(errors="replace")
     with pytest.raises(UnicodeEncodeError):
-        dumps(["\ud800"])
+        dumps(["\ud800"], None)
 
 
 @pytest.mark.parametrize("other", [b"1", b"NaN", b"18446744073709551616"])
