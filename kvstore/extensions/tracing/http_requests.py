@@ -13,7 +13,7 @@ from kvstore.extensions.tracing.requests import RequestTrace, Sampler
 from kvstore.frontends.http.application import Handler, Middleware, TracingMiddleware
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response
-from kvstore.frontends.http.wait import Wait
+from kvstore.frontends.http.wait import Subscribe, Unsubscribe, Wait, Wake
 from kvstore.store.member.stages import TraceScope
 
 _PROBES: Final = ("/health", "/livez", "/readyz", "/metrics")
@@ -42,7 +42,8 @@ def _trace_if_sampled(handler: Handler, request: Request) -> Awaitable[Response 
 
 
 async def _trace(handler: Handler, request: Request, trace: RequestTrace) -> Response | Wait:
-    """The span of a blocking query ends when the handler runs again and responds."""
+    """The span of a blocking query ends when the handler runs again and responds, or when its
+    client disconnects."""
     try:
         with TraceScope((trace,)):
             result = await handler(request)
@@ -52,9 +53,25 @@ async def _trace(handler: Handler, request: Request, trace: RequestTrace) -> Res
     except Exception:
         _finish(trace, request, HTTPStatus.INTERNAL_SERVER_ERROR)
         raise
-    if isinstance(result, Response):
-        _finish(trace, request, result.status)
+    if isinstance(result, Wait):
+        subscribe = partial(_subscribe, result.subscribe, trace, request)
+        return Wait(subscribe, result.draw_timeout_s)
+    _finish(trace, request, result.status)
     return result
+
+
+def _subscribe(
+    subscribe: Subscribe, trace: RequestTrace, request: Request, wake: Wake
+) -> Unsubscribe:
+    """A sampled request shares no wait, so its subscription ends when its client disconnects."""
+    unsubscribe = subscribe(wake)
+
+    def end() -> None:
+        unsubscribe()
+        if request.channel.transport.is_closing():
+            _finish(trace, request, 0)
+
+    return end
 
 
 def _finish(trace: RequestTrace, request: Request, status: int) -> None:
