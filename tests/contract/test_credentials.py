@@ -441,7 +441,7 @@ def test_every_rpc_rejects_an_invalid_credential(secured: Secured) -> None:
 
 
 def test_every_route_of_the_http_api_rejects_an_invalid_credential(secured: Secured) -> None:
-    """The table includes the `api_handlers` of all extensions."""
+    """The table includes the routes that other extensions contribute."""
     for credential in invalid_credentials(secured).values():
         client = drivers.HttpApi(secured.member, credential)
         with client.one_connection():
