@@ -52,7 +52,8 @@ COMPILED = {
     "snapshot_transfer window wire",
     "kvstore/frontends/dns": "responder reverse udp wire",
     "kvstore/frontends/etcd_json": "encoding",
-    "kvstore/frontends/grpc": "call encoding interceptors ordered_session validation",
+    "kvstore/frontends/grpc": "authentication call encoding interceptors ordered_session "
+    "validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages watch",
     "kvstore/api": "access member registry store",

@@ -232,9 +232,9 @@ class _Server:
         http = HttpServers(parts)
         self._components.callback(http.cancel_requests)
         self._process.push_async_callback(http.stop)
-        http1 = http.connect if config.http_on_client_urls else None
+        http_protocol = http.connect if config.http_on_client_urls else None
         grpc, grpc_addresses = await start_grpc_server(
-            config.grpc, config.client_urls, api.table, http1, self._tls_acceptor("grpc")
+            config.grpc, config.client_urls, api.table, http_protocol, self._tls_acceptor("grpc")
         )
         self._client_port.push_async_callback(self._drain, grpc)
         if config.dns.addresses:

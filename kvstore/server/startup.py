@@ -285,13 +285,13 @@ async def start_grpc_server(
     config: GrpcConfig,
     urls: Sequence[ListenUrl],
     table: MethodTable,
-    http1: ProtocolFactory | None = None,
+    http_protocol: ProtocolFactory | None = None,
     tls: TlsWrapper | None = None,
 ) -> tuple[Http2Transport, list[str]]:
     """Starts serving on all URLs, and returns the server and its bound addresses.
 
-    `http1` serves HTTP/1 clients on the same ports. `tls` terminates TLS for https URLs. Raises
-    ServerStopError.
+    `http_protocol` serves HTTP clients on the same ports. `tls` terminates TLS for https URLs.
+    Raises ServerStopError.
     """
     transport = Http2Transport(
         table,
@@ -300,7 +300,7 @@ async def start_grpc_server(
         keepalive_time_ms=int(config.keepalive_interval_s * 1000) or _NEVER_MS,
         keepalive_timeout_ms=int(config.keepalive_timeout_s * 1000) or _NEVER_MS,
         min_client_ping_ms=int(config.keepalive_min_time_s * 1000),
-        http1=http1,
+        http_protocol=http_protocol,
     )
     addresses: list[str] = []
     try:

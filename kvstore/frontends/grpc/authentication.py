@@ -283,7 +283,8 @@ class Authenticator:
         try:
             return find(source)
         except LoginNotAppliedError:
-            caught_up = await self.users.catch_up()
+            pass
+        caught_up = await self.users.catch_up()
         if not caught_up and self.auth.enabled:
             raise _UNVERIFIED
         return find(source, caught_up=True)

@@ -154,10 +154,11 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         self.writes += 1
         if self._written_early:
             data, self._written_early = memoryview(data)[self._written_early :], 0
-        if self._corked is not None and len(self._corked) + len(data) <= CORKED_BYTES:
-            self._corked += data
-            return
-        self._uncork()
+        if self._corked is not None:
+            if len(self._corked) + len(data) <= CORKED_BYTES:
+                self._corked += data
+                return
+            self._uncork()
         if self._timer is None and len(data) <= SMALL_BYTES:
             self._passed += len(data)
             self._lower.write(data)

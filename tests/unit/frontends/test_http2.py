@@ -137,7 +137,7 @@ def server(app: App) -> Iterator[Running]:
             return app.early[-1][0]
         return made[0]() if stream is None else app.server.stream_protocol(stream)
 
-    with running(http1=connect) as server:
+    with running(http_protocol=connect) as server:
         made.append(server.thread.run(app.server.prepare()))
         yield server
         server.thread.run(app.server.stop())

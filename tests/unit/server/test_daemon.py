@@ -303,6 +303,7 @@ def test_stop_reason_is_logged_and_sets_the_exit_code(
     assert "the message for the operator" in log.text
 
 
+@pytest.mark.patches
 def test_member_failure_aborts_the_startup(
     log: Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -47,7 +47,7 @@ class ServerState:
         max_streams: int,
         keepalive_s: float,
         keepalive_timeout_s: float,
-        http1: ProtocolFactory | None,
+        http_protocol: ProtocolFactory | None,
         min_ping_s: float = 0.0,
     ) -> None:
         self.loop = asyncio.get_running_loop()
@@ -56,7 +56,7 @@ class ServerState:
         self.keepalive_s = keepalive_s
         self.keepalive_timeout_s = keepalive_timeout_s
         self.min_ping_s = min_ping_s
-        self.http1 = http1
+        self.http_protocol = http_protocol
         self.sockets: set[ClientSocket] = set()
         self.delayed_hosts: set[str] = set()
         """The hosts of the clients that were just redirected."""
@@ -268,8 +268,8 @@ class ClientSocket(asyncio.Protocol):
             if len(start) < len(preface):
                 return None
         elif _HTTP1_START.match(start):
-            if self._server.http1 is not None:
-                self._hand_over(transport, self._server.http1)
+            if self._server.http_protocol is not None:
+                self._hand_over(transport, self._server.http_protocol)
             else:
                 transport.write(_HTTP1_RESPONSE)
                 self._close()

@@ -22,9 +22,9 @@ class Http2Transport:
     """An HTTP/2 server for one method table. Call `listen` for each address, then `start`, and
     finally `stop`.
 
-    `min_client_ping_ms` is the minimum interval between client pings; 0 means no limit. `http1` is
-    the protocol factory for HTTP/1 connections and non-gRPC HTTP/2 requests. If it is None, they
-    are rejected.
+    `min_client_ping_ms` is the minimum interval between client pings; 0 means no limit.
+    `http_protocol` serves HTTP/1 connections and non-gRPC HTTP/2 requests. If it is None, they are
+    rejected.
     """
 
     def __init__(
@@ -36,7 +36,7 @@ class Http2Transport:
         keepalive_time_ms: int = 7_200_000,
         keepalive_timeout_ms: int = 20_000,
         min_client_ping_ms: int = 0,
-        http1: ProtocolFactory | None = None,
+        http_protocol: ProtocolFactory | None = None,
     ) -> None:
         self._table = table
         self._max_message_bytes = max_request_bytes + api_limits.REQUEST_OVERHEAD_BYTES
@@ -45,10 +45,10 @@ class Http2Transport:
             max_streams=max_concurrent_streams,
             keepalive_s=keepalive_time_ms / 1000,
             keepalive_timeout_s=keepalive_timeout_ms / 1000,
-            http1=http1,
+            http_protocol=http_protocol,
             min_ping_s=min_client_ping_ms / 1000,
         )
-        self._http1 = http1
+        self._http_protocol = http_protocol
         self._bound: list[tuple[ProtocolFactory, list[socket.socket]]] = []
         """Sockets that are bound but not yet serving."""
         self._listeners: list[ConnectionListener] = []
@@ -60,7 +60,7 @@ class Http2Transport:
             loop = asyncio.get_running_loop()
             deadlines = Deadlines(loop.time, loop.call_later)
             self._server = self._new_server(
-                Dispatcher(self._table, self._max_message_bytes, deadlines, self._http1)
+                Dispatcher(self._table, self._max_message_bytes, deadlines, self._http_protocol)
             )
             self._table.traffic.append(self._server.traffic)
         return self._server

@@ -143,20 +143,17 @@ class PendingRenewals:
 
     async def renew(self, lease_id: int, principal: Principal | None) -> bool:
         """Renews a lease if `principal` may. Returns False if it is gone. Raises EtcdError."""
-        if isinstance(result := await self.start(lease_id, principal), EtcdError):
-            raise EtcdError(result.code, result.message, outcome_known=result.outcome_known)
-        return result != 0
-
-    def start(self, lease_id: int, principal: Principal | None) -> asyncio.Future[int | EtcdError]:
-        """Like `renew`, but needs no task. The result is the TTL, 0 or the error."""
+        if self._leases.try_renew(lease_id):
+            return True
         caller = _WaitingTask(principal, self._loop.create_future())
-        if ttl_s := self._leases.try_renew(lease_id):
-            caller.done(ttl_s, None)
-        elif self._users.state.enabled:
+        if self._users.state.enabled:
             self.renew_if_permitted(lease_id, caller, caller.done)
         else:
             self._leases.keep_alive(lease_id, caller.done)
-        return caller.outcome
+        result = await caller.outcome
+        if isinstance(result, EtcdError):
+            raise EtcdError(result.code, result.message, outcome_known=result.outcome_known)
+        return result != 0
 
     async def extend(self, lease_id: int, permitted: bool) -> bool:
         """Extends a lease (see `Renewal.revives`). Returns False if it is gone."""

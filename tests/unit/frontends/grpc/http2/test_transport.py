@@ -90,7 +90,7 @@ def exchange(target: str, *pieces: bytes) -> bytes:
 @pytest.mark.parametrize("uvloop", LOOPS)
 def test_http1_and_grpc_share_a_port(uvloop: bool) -> None:
     handlers: list[web.Server] = []
-    with running(uvloop=uvloop, http1=lambda: handlers[0]()) as server:
+    with running(uvloop=uvloop, http_protocol=lambda: handlers[0]()) as server:
         handlers.append(server.thread.run(http_handler()))
         close = b"Host: x\r\nConnection: close\r\n\r\n"
         get = b"GET /health HTTP/1.1\r\n" + close
