@@ -32,7 +32,6 @@ if TYPE_CHECKING:
     from kvstore.registry.service import DeregisterResult, RegisterResult, RegistryService
     from kvstore.registry.watch.subscribers import AckingSubscriber
     from kvstore.store.member.indexes.key_change import KeyChange
-    from kvstore.store.statemachine.auth.principal import Principal
 
 
 class RegistryApi:
@@ -277,12 +276,6 @@ class RegistryApi:
         """Keeps an instance alive during a block in which its client waits and sends no heartbeat.
         With `revives`, one that has missed a heartbeat also gets its status back."""
         return self._service.keeping_alive((), (name,), PRINCIPAL.get(), revives)
-
-    def keeping_leases_alive(
-        self, lease_ids: Sequence[int], principal: Principal | None, *, revives: bool
-    ) -> AbstractContextManager[None]:
-        """Like `keeping_alive`, by lease and for any principal."""
-        return self._service.keeping_alive(lease_ids, (), principal, revives)
 
     def report(
         self, name: InstanceName, status: Status, reason: str = ""

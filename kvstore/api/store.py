@@ -310,13 +310,11 @@ class StoreApi:
             if error != LEASE_NOT_FOUND:
                 raise
 
-    def renew(self, lease_id: int, principal: Principal | None) -> Awaitable[bool]:
+    async def renew(self, lease_id: int, principal: Principal | None) -> bool:
         """Renews a lease if the principal may write all its keys. Returns False if it is gone."""
-        return self._member.renewals.renew(lease_id, principal)
-
-    def try_renew(self, lease_id: int) -> bool:
-        """Renews a lease if that needs neither waiting nor a permission check."""
-        return self._member.leases.try_renew(lease_id) != 0
+        if self._member.leases.try_renew(lease_id):
+            return True
+        return await self._member.renewals.renew(lease_id, principal)
 
     def keep_alive(self, lease_id: int, done: Done[int], *, permitted: bool) -> None:
         """Renews a lease, and passes its TTL, or 0 if it is gone, to `done`.
@@ -338,10 +336,11 @@ class StoreApi:
         self._member.leases.renew(Renewal(lease_ids, permitted=True, wait=False), done)
 
     def keeping_alive(
-        self, lease_ids: Iterable[int], principal: Principal | None
+        self, lease_ids: Iterable[int], principal: Principal | None, *, revives: bool = True
     ) -> AbstractContextManager[None]:
-        """Keeps leases alive during a block in which their client waits and cannot renew them."""
-        return self._member.renewals.keeping_alive(lease_ids, principal)
+        """Keeps leases alive during a block in which their client waits and cannot renew them.
+        With `revives`, an instance that has missed a heartbeat also gets its status back."""
+        return self._member.renewals.keeping_alive(lease_ids, principal, revives)
 
     def has_lease(self, lease_id: int) -> bool:
         """Returns whether this member's state has a lease."""

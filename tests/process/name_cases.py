@@ -47,6 +47,7 @@ from tests.support.builds import environment
 from tests.support.preloading import preloaded
 from tests.support.preloading.fork_server import fork_server
 from tests.support.servers import make_cluster
+from tests.support.supervisors import new_supervisor
 from tests.support.time_limits import until, until_async, within_s
 
 assert os.environ.get("KVSTORE_PRIVATE_NETWORK"), "run these cases through test_names.py"
@@ -182,7 +183,8 @@ async def _closing(client):
 
 @asynccontextmanager
 async def datacenter(name):
-    async with _closing(RemoteDatacenter("dc2", [f"http://{name}:{PORT}"], None)) as remote:
+    remote = RemoteDatacenter("dc2", [f"http://{name}:{PORT}"], None, new_supervisor())
+    async with _closing(remote):
         yield remote.measure
 
 

@@ -220,11 +220,12 @@ async def test_cleanups_spare_rewritten_records(tmp_path):
             await api.put("kv/key?flags=8", b"v")
             await store_token(0)
             await put(issued, b'{"until":"9999-01-01"}')
+        lagging_context = api.opened.apis[follower.member.config.name].context
         index = node.users.last_index
         with patch.object(type(node), "is_leader", True):
             await asyncio.gather(
-                delete_orphaned_notes(follower.member, b"/consul/kv/"),
-                AclStore(follower.member, "dc1").delete_expired(2),
+                delete_orphaned_notes(lagging_context.store, b"/consul/kv/"),
+                AclStore(lagging_context).delete_expired(2),
                 retention.delete_old_records(follower.member),
             )
         assert node.users.last_index == index + 3, "each cleanup tried to delete"

@@ -15,7 +15,7 @@ from hashlib import sha256
 from http import HTTPStatus
 from typing import Any, Final
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.parsing.go_values import BadValueError, parse_bool
 from kvstore.extensions.consul.acl.access import (
     Authorizer,
@@ -111,8 +111,8 @@ def check_meta(meta: dict[str, str], owner: str) -> None:
 class AgentWrites:
     """Write endpoints of `/v1/agent/`."""
 
-    def __init__(self, context: Unconverted, registrar: Registrar) -> None:
-        self._context = context
+    def __init__(self, context: ExtensionContext, registrar: Registrar) -> None:
+        self._member = context.member
         self._registrar = registrar
         self.routes: Mapping[tuple[str, str], Handler] = {
             ("PUT", "agent/service/register"): self._register,
@@ -128,7 +128,7 @@ class AgentWrites:
         }
 
     def _node(self, req: ConsulRequest) -> str:
-        return agent_of(req, self._context)
+        return agent_of(req, self._member)
 
     # ---- services --------------------------------------------------------------------------
 
@@ -265,8 +265,8 @@ _CODES: Final[Mapping[str, int]] = {
 class AgentReads:
     """Read endpoints of `/v1/agent/`."""
 
-    def __init__(self, context: Unconverted, reader: ServiceReader) -> None:
-        self._context = context
+    def __init__(self, context: ExtensionContext, reader: ServiceReader) -> None:
+        self._member = context.member
         self._view = reader.view
         self._reader = reader
         self._authorizer = Authorizer(context)
@@ -279,14 +279,14 @@ class AgentReads:
         }
 
     def _agent(self, req: ConsulRequest) -> ConsulNode:
-        return self._view.node_or_default(agent_of(req, self._context))
+        return self._view.node_or_default(agent_of(req, self._member))
 
     async def _cached(
         self, build: Callable[[ConsulRequest], Awaitable[Any]], req: ConsulRequest
     ) -> ConsulResult:
         """Returns a list of what is on the client's node, which is built once per change."""
         await self._reader.ready(req)
-        node, pretty = agent_of(req, self._context), req.has("pretty")
+        node, pretty = agent_of(req, self._member), req.has("pretty")
         key = build, node, req.text("filter"), pretty, rules_of(req.permissions) or req.permissions
 
         async def render() -> tuple[bytes, int]:
@@ -301,7 +301,7 @@ class AgentReads:
     async def _services(self, req: ConsulRequest) -> dict[str, Any]:
         predicate = await filter_of(req, AGENT_SERVICES)
         found = self._reader.on_node(req, self._agent(req).name)
-        datacenter = self._context.datacenter
+        datacenter = self._member.datacenter
         rows = await rows_of(
             found, lambda entry: agent_service(entry.valid_instance, datacenter), predicate
         )
@@ -326,7 +326,7 @@ class AgentReads:
             raise ApiError(HTTPStatus.NOT_FOUND, f"unknown service ID: {req.name}")
         if not is_service_visible(req.permissions, entry.valid_instance):
             raise ApiError(HTTPStatus.FORBIDDEN, DENIED)
-        row = agent_service(entry.valid_instance, self._context.datacenter)
+        row = agent_service(entry.valid_instance, self._member.datacenter)
         row["ContentHash"] = content_hash(row)
         if row["ContentHash"] != req.text("hash") or not req.request.may_wait:
             return ConsulResult(row, headers={"X-Consul-Contenthash": row["ContentHash"]})
@@ -362,7 +362,7 @@ class AgentReads:
         checks = [*_own_checks(node), *service_checks(entry, node.name)]
         return {
             "AggregatedStatus": worst_of(checks),
-            "Service": agent_service(entry.valid_instance, self._context.datacenter),
+            "Service": agent_service(entry.valid_instance, self._member.datacenter),
             "Checks": checks,
         }
 

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from kvstore.api.context import ExtensionContext
-from kvstore.api.unconverted import Unconverted
 from kvstore.extensions.consul.acl.endpoints import AclEndpoints
 from kvstore.extensions.consul.agent import AgentReads, AgentWrites
 from kvstore.extensions.consul.autopilot import AutopilotEndpoints
@@ -33,18 +32,16 @@ from kvstore.extensions.consul.txn import TxnEndpoint
 from kvstore.frontends.http.application import Application
 
 
-def make_app(new_context: ExtensionContext) -> Application:
+def make_app(context: ExtensionContext) -> Application:
     """Creates the application for the Consul listeners."""
-    context = Unconverted(new_context)
-    member = context.member
-    view = ConsulView(member, context.registry.catalog)
+    view = ConsulView(context)
     registrar = Registrar(context, view)
     reader = ServiceReader(context, view)
     snapshots = SnapshotEndpoints(context, view.keys)
-    watches, delays, leases = KeyWatches(context), LockDelays(member), Leases(member)
-    store = KeyStore(context, delays)
-    session_checks = SessionChecks(context, view, leases)
-    blocked_reads = BlockedReads(member)
+    watches, delays, leases = KeyWatches(context), LockDelays(context), Leases(context.store)
+    key_store = KeyStore(context, delays)
+    session_checks = SessionChecks(context, view)
+    blocked_reads = BlockedReads(context)
     groups: tuple[RouteGroup, ...] = (
         AgentWrites(context, registrar),
         AgentReads(context, reader),
@@ -54,9 +51,9 @@ def make_app(new_context: ExtensionContext) -> Application:
         AutopilotEndpoints(context),
         snapshots,
         QueryEndpoints(context, reader),
-        KvEndpoints(store, watches),
-        SessionEndpoints(context, watches, leases, session_checks, store.index),
-        TxnEndpoint(context, store, view),
+        KvEndpoints(key_store, watches),
+        SessionEndpoints(context, watches, leases, session_checks, key_store.index),
+        TxnEndpoint(context, key_store, view),
         EventEndpoints(context, watches, leases),
         AclEndpoints(context, view),
     )
@@ -65,12 +62,12 @@ def make_app(new_context: ExtensionContext) -> Application:
     @asynccontextmanager
     async def lifespan() -> AsyncIterator[None]:
         view.start()
-        async with member.supervisor.scope("consul") as supervisor:
+        async with context.member.task_scope("consul") as supervisor:
             supervisor.start("nodes", view.keys.run)
             supervisor.start("checks", reaper.run)
             supervisor.start("lock delays", delays.run)
             supervisor.start("sessions", session_checks.run)
-            supervisor.start("keys", store.index.run)
+            supervisor.start("keys", key_store.index.run)
             supervisor.start("blocked reads", blocked_reads.run)
             try:
                 yield

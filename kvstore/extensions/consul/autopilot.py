@@ -7,14 +7,13 @@ from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Any, Final
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.timestamps import rfc3339
 from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog.nodes import node_id
 from kvstore.extensions.consul.cluster import CONSUL_VERSION, Server, servers_of
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult
-from kvstore.frontends.grpc.raft_position import fetch_position
 from kvstore.store.member.results import RaftPosition
 from kvstore.store.statemachine.auth.acl import Access
 
@@ -26,7 +25,7 @@ _UNKNOWN: Final = RaftPosition(0, 0, 0, 0, 0, 0)
 class AutopilotEndpoints:
     """Reports the health of the cluster's members."""
 
-    def __init__(self, context: Unconverted) -> None:
+    def __init__(self, context: ExtensionContext) -> None:
         self._context = context
         self._member = context.member
         self._since: dict[int, tuple[bool, int]] = {}
@@ -35,10 +34,10 @@ class AutopilotEndpoints:
 
     async def _health(self, _req: ConsulRequest) -> ConsulResult:
         Authorizer(self._context).require_privileged("operator", "", Access.READ)
-        servers = await servers_of(self._context)
+        servers = servers_of(self._member)
         # Poll the leader first, so that writes during the poll do not count as lag.
         leader_id = self._member.leader_id
-        leader = await fetch_position(self._member, leader_id) if leader_id else None
+        leader = await self._member.position_of(leader_id) if leader_id else None
         rows = await asyncio.gather(*(self._row(each, leader_id, leader) for each in servers))
         self._since = {each.id: self._since[each.id] for each in servers if each.id in self._since}
         healthy = all(row["Healthy"] for row in rows)
@@ -50,7 +49,7 @@ class AutopilotEndpoints:
     async def _row(
         self, server: Server, leader_id: int, leader: RaftPosition | None
     ) -> dict[str, Any]:
-        position = await fetch_position(self._member, server.id) if server.alive else None
+        position = await self._member.position_of(server.id) if server.alive else None
         if position is None:
             healthy = False
         else:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from kvstore import __version__
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.extensions.consul.acl.access import Authorizer, is_visible
 from kvstore.extensions.consul.catalog.nodes import node_id
 from kvstore.extensions.consul.http.consistency import confirm_read
@@ -20,6 +20,9 @@ from kvstore.extensions.consul.http.request import ConsulRequest, agent_of
 from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.store.statemachine.auth.acl import Access
+
+if TYPE_CHECKING:
+    from kvstore.api.member import MemberApi
 
 CONSUL_VERSION: Final = "1.22.0"
 """The Consul version whose API is emulated."""
@@ -52,14 +55,13 @@ class Server(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-async def servers_of(context: Unconverted) -> list[Server]:
+def servers_of(member: MemberApi) -> list[Server]:
     """Returns the cluster members."""
-    member = context.member
-    alive = {member.member_id, *member.cluster.connected_members}
+    alive = {member.id, *member.connected_peers}
     servers = []
-    for record in await member.cluster.members(False):
+    for record in sorted(member.members.values()):
         url = urlsplit(record.peer_urls[0] if record.peer_urls else "")
-        name, host = record.name or f"{record.id:x}", url.hostname or context.host
+        name, host = record.name or f"{record.id:x}", url.hostname or member.host
         servers.append(
             Server(record.id, name, host, url.port or 0, record.id in alive, not record.is_learner)
         )
@@ -69,7 +71,7 @@ async def servers_of(context: Unconverted) -> list[Server]:
 class ClusterEndpoints:
     """Status, membership and operator endpoints."""
 
-    def __init__(self, context: Unconverted) -> None:
+    def __init__(self, context: ExtensionContext) -> None:
         self._context = context
         self._member = context.member
         self.routes = {
@@ -86,21 +88,21 @@ class ClusterEndpoints:
 
     async def _leader(self, _req: ConsulRequest) -> ConsulResult:
         is_current, leader_id = self._is_unchanged(), self._leader_id()
-        leaders = [each for each in await servers_of(self._context) if each.id == leader_id]
+        leaders = [each for each in servers_of(self._member) if each.id == leader_id]
         return ConsulResult(leaders[0].address if leaders else "", is_current=is_current)
 
     async def _peers(self, _req: ConsulRequest) -> ConsulResult:
         is_current = self._is_unchanged()
-        peers = [each.address for each in await servers_of(self._context)]
+        peers = [each.address for each in servers_of(self._member)]
         return ConsulResult(peers, is_current=is_current)
 
     def _is_unchanged(self) -> Callable[[], bool]:
-        member, leader_id, members = self._member, self._leader_id(), self._member.machine.members
-        return lambda: self._leader_id() == leader_id and member.machine.members is members
+        member, leader_id, members = self._member, self._leader_id(), self._member.members
+        return lambda: self._leader_id() == leader_id and member.members is members
 
     def _leader_id(self) -> int:
         """Returns 0 on an isolated member, so that local agents leave it."""
-        return 0 if self._member.cluster.is_isolated else self._member.leader_id
+        return 0 if self._member.is_isolated else self._member.leader_id
 
     async def _version(self, _req: ConsulRequest) -> ConsulResult:
         return ConsulResult(
@@ -113,7 +115,7 @@ class ClusterEndpoints:
         )
 
     async def _members(self, req: ConsulRequest) -> ConsulResult:
-        servers = await servers_of(self._context)
+        servers = servers_of(self._member)
         visible = [each for each in servers if is_visible(req.permissions, "node", each.name)]
         return ConsulResult([self._describe(each) for each in visible])
 
@@ -124,7 +126,7 @@ class ClusterEndpoints:
             "Port": server.port,
             "Tags": {
                 "role": "consul",
-                "dc": self._context.datacenter,
+                "dc": self._member.datacenter,
                 "id": node_id(server.name),
                 "port": str(server.port),
                 "build": f"{CONSUL_VERSION}:kvstore",
@@ -145,12 +147,10 @@ class ClusterEndpoints:
         }
 
     async def _self(self, req: ConsulRequest) -> ConsulResult:
-        datacenter = self._context.datacenter
-        agent = agent_of(req, self._context)
+        datacenter = self._member.datacenter
+        agent = agent_of(req, self._member)
         Authorizer(self._context).require_privileged("agent", agent, Access.READ)
-        own = [
-            each for each in await servers_of(self._context) if each.id == self._member.member_id
-        ]
+        own = [each for each in servers_of(self._member) if each.id == self._member.id]
         return ConsulResult(
             {
                 "Config": {
@@ -174,7 +174,7 @@ class ClusterEndpoints:
 
     async def _raft(self, req: ConsulRequest) -> ConsulResult:
         Authorizer(self._context).require_privileged("operator", "", Access.READ)
-        await confirm_read(self._member, req)
+        await confirm_read(self._context, req)
         servers = [
             {
                 "ID": node_id(each.name),
@@ -184,7 +184,7 @@ class ClusterEndpoints:
                 "ProtocolVersion": "3",
                 "Voter": each.voter,
             }
-            for each in await servers_of(self._context)
+            for each in servers_of(self._member)
         ]
         return ConsulResult({"Servers": servers, "Index": 0})
 

@@ -6,10 +6,9 @@ import re
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from kvstore.api.context import Component, ExtensionContext
-from kvstore.api.unconverted import Unconverted
 from kvstore.base.async_import import load
 from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.consul.federation.credentials import UnusableFileError
@@ -17,20 +16,20 @@ from kvstore.extensions.consul.federation.datacenters import (
     NEAREST,
     Datacenters,
     DatacentersSettings,
+    check_files,
 )
 from kvstore.extensions.consul.flags import ConsulSettings
 from kvstore.extensions.consul.kv.orphans import delete_orphaned_notes
 from kvstore.frontends.grpc.call import Call
-from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.frontends.grpc.service import RpcService, rpc
 from kvstore.pb import consul_pb2 as pb
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.server.exits import usage_errors
 from kvstore.server.settings import Settings, UsageError, parse_setting, reject_if
 from kvstore.server.urls import check_advertised
-from kvstore.store.member.maintenance.cleanup import earliest_clock_ms
-from kvstore.store.member.member import Member
 
 if TYPE_CHECKING:
+    from kvstore.extensions.consul.acl.store import AclStore
     from kvstore.frontends.http.application import Application
 
 _RESERVED_PREFIX: Final = "/kvstore/"
@@ -47,35 +46,36 @@ def configure_api(settings: Settings, notes: list[str]) -> Component:
     remotes = build_datacenters(settings, settings.text("datacenter"))
     has_api, has_dns = bool(settings.list("listen-consul")), bool(settings.list("listen-dns"))
     notes += unused_flag_warnings(remotes, consul=has_api, dns=has_dns)
-    datacenters = None if remotes is None else open_datacenters(remotes)
-    return partial(_running, consul, has_api, settings.text("datacenter"), datacenters)
+    if remotes is not None:
+        try:
+            check_files(remotes)  # before the member starts, which can take hours
+        except UnusableFileError as error:
+            raise UsageError(str(error)) from None
+    return partial(_running, consul, has_api, remotes)
 
 
 @asynccontextmanager
 async def _running(
     consul: ConsulSettings,
     has_api: bool,
-    datacenter: str,
-    datacenters: Datacenters | None,
+    remotes: DatacentersSettings | None,
     context: ExtensionContext,
 ) -> AsyncIterator[None]:
     context.member.share(consul)
-    old = Unconverted(context)
-    imports = ConsulService(old.member, old.api.interceptors)
-    imports.datacenter = datacenter
-    imports.register(old.api.table)
+    context.serve.rpcs(ConsulService(context))
     if has_api:
         context.serve.http_api("consul", partial(_open_application, context))
 
     async def cleanup() -> None:
-        await delete_expired_tokens(old.member, datacenter)
-        await delete_orphaned_notes(old.member, consul.kv_prefix)
+        await delete_expired_tokens(context)
+        await delete_orphaned_notes(context.store, consul.kv_prefix)
 
     async with (
         context.member.cleaning_up("consul cleanup", cleanup),
         AsyncExitStack() as connections,
     ):
-        if datacenters is not None:
+        if remotes is not None:
+            datacenters = Datacenters(remotes, context.member.task_scope("datacenters"))
             connections.push_async_callback(datacenters.close)
             # They close before the API does, which would otherwise wait for forwarded requests.
             context.serve.while_serving(connections)
@@ -92,51 +92,44 @@ async def _open_application(context: ExtensionContext) -> Application:
     return make_app(context)
 
 
-async def delete_expired_tokens(member: Member, datacenter: str) -> None:
+async def delete_expired_tokens(context: ExtensionContext) -> None:
     """Runs on every member with Consul flags, because the leader may have none."""
-    if member.users.state.enabled and any(member.users.state.acl.shards):
+    if context.access.enabled and any(context.access.state.acl.shards):
         await load("kvstore.extensions.consul.acl.store")
         from kvstore.extensions.consul.acl.store import AclStore
 
-        await AclStore(member, datacenter).delete_expired(await earliest_clock_ms(member))
+        await AclStore(context).delete_expired(await context.member.earliest_wall_ms())
 
 
-class ConsulService(GrpcService):
+class ConsulService(RpcService):
     """Implements kvstore.consul.v1.Consul."""
 
     path = "/kvstore.consul.v1.Consul/"
     error_prefix = "consul"
-    datacenter = "dc1"
-    _store: Any = None
+
+    def __init__(self, context: ExtensionContext) -> None:
+        self._context = context
+        self._acl_store: AclStore | None = None
 
     @rpc("ImportAcl")
     async def import_acl(self, request: pb.ImportAclRequest, call: Call) -> pb.ImportAclResponse:
         """Lists the ACL records of one kind, or writes one that comes from a Consul cluster."""
-        await self._member.linearize()
-        if not self._member.users.state.enabled:
+        context = self._context
+        await context.store.linearize()
+        if not context.access.enabled:
             text = (
                 "authentication is disabled, so all requests are allowed; run `kvstore auth enable`"
             )
             raise EtcdError(Code.FAILED_PRECONDITION, text)
-        if self._member.users.permissions(call.principal) is not None:
+        if context.access.permissions(call.principal) is not None:
             raise PERMISSION_DENIED  # authentication was enabled after the request arrived
         await load("kvstore.extensions.consul.acl.store")
         from kvstore.extensions.consul.acl.store import AclStore
 
         PRINCIPAL.set(call.principal)
-        self._store = self._store or AclStore(self._member, self.datacenter)
-        records = await self._store.serve_import(request.kind, request.id, request.record)
-        return pb.ImportAclResponse(records=records, datacenter=self.datacenter)
-
-
-def open_datacenters(remotes: DatacentersSettings) -> Datacenters:
-    """Creates the client, and checks its files before the member starts, which can take hours."""
-    datacenters = Datacenters(remotes)
-    try:
-        datacenters.check_files()
-    except UnusableFileError as error:
-        raise UsageError(str(error)) from None
-    return datacenters
+        self._acl_store = self._acl_store or AclStore(context)
+        records = await self._acl_store.serve_import(request.kind, request.id, request.record)
+        return pb.ImportAclResponse(records=records, datacenter=context.member.datacenter)
 
 
 def build_consul_settings(settings: Settings) -> ConsulSettings:

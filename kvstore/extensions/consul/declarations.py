@@ -8,7 +8,6 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from kvstore.api.unconverted import Unconverted
 from kvstore.base.async_import import load
 from kvstore.base.audit_events import CHANGE, AuditRule, AuditRules, listed
 from kvstore.extensions.consul.flags import CONSUL_FLAGS
@@ -74,7 +73,7 @@ async def _expire_checks(context: ExtensionContext) -> None:
     await load("kvstore.extensions.consul.checks.expiry")
     from kvstore.extensions.consul.checks.expiry import run_without_api
 
-    await run_without_api(Unconverted(context))
+    await run_without_api(context)
 
 
 # ---- audit rules --------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from random import getrandbits
 from typing import Any, Final
 from uuid import UUID
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer, is_record_visible
 from kvstore.extensions.consul.catalog.lookups import serialize
@@ -25,7 +25,7 @@ from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult
 from kvstore.extensions.consul.kv.watches import KeyWatches, RevisionedResult
 from kvstore.extensions.consul.model.keys import EVENTS, prefix_end
-from kvstore.extensions.consul.storage import Leases, read_listing, read_ranges, write
+from kvstore.extensions.consul.storage import Leases, read_listing, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import time_sliced
@@ -39,9 +39,9 @@ _ALL_EVENTS: Final = ((EVENTS, prefix_end(EVENTS)),)
 class EventEndpoints:
     """Endpoints under `/v1/event/`."""
 
-    def __init__(self, context: Unconverted, watches: KeyWatches, leases: Leases) -> None:
-        self._member = context.member
-        self._authenticator = context.authenticator
+    def __init__(self, context: ExtensionContext, watches: KeyWatches, leases: Leases) -> None:
+        self._store = context.store
+        self._access = context.access
         self._authorizer = Authorizer(context)
         self._watches = watches
         self._leases = leases
@@ -54,7 +54,8 @@ class EventEndpoints:
         """Stores a new event and evicts the oldest ones beyond the limit."""
         self._authorizer.require("event", req.require_name("name"))
         payload = await req.body(limits.EVENT_BYTES_MAX)
-        revision, (existing,) = await read_ranges(self._member, [_oldest_first(keys_only=True)])
+        request = _oldest_first(keys_only=True)
+        revision, (existing,) = await self._store.ranges([request], linearizable=True)
         event: dict[str, Any] = {
             "ID": _new_id(revision),
             "Name": req.name,
@@ -67,7 +68,7 @@ class EventEndpoints:
         writes = [delete_op(kv.key) for kv in existing.kvs[: 1 - limits.EVENTS_MAX]]
         async with self._leases.granted(limits.EVENT_TTL_S) as lease:
             writes.append(put_op(EVENTS + event["ID"].encode(), value, lease))
-            await write(self._member, TxnRequest(success=writes))
+            await write(self._store, TxnRequest(success=writes))
         return ConsulResult(event)
 
     async def list(self, req: ConsulRequest) -> ConsulResult | Wait:
@@ -83,14 +84,14 @@ class EventEndpoints:
                 return result
             if (wait := await self._watches.wait_after(req, revision, _ALL_EVENTS)) is not None:
                 return wait
-            min_revision = self._member.revision
-            await req.authenticate(self._authenticator)
+            min_revision = self._store.revision
+            await req.authenticate(self._access)
 
     async def _read(self, req: ConsulRequest) -> RevisionedResult:
         name = req.text("name")
-        revision, result = await read_listing(self._member, _oldest_first())
+        revision, result = await read_listing(self._store, _oldest_first())
         events = []
-        permissions = self._authenticator.permissions()
+        permissions = self._access.current_permissions()
         async for kv in time_sliced(result.kvs):
             event = _parse_event(kv.value)
             if (

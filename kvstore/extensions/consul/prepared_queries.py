@@ -16,7 +16,7 @@ from typing import Any, Final
 from urllib.parse import quote
 from uuid import uuid4
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog.lookups import ServiceReader
@@ -47,7 +47,7 @@ from kvstore.extensions.consul.model.prepared_queries import (
     stored_query,
     ttl_s_of,
 )
-from kvstore.extensions.consul.storage import read_ranges, read_values, unchanged_since, write
+from kvstore.extensions.consul.storage import read_values, unchanged_since, write
 from kvstore.frontends.grpc.keys import delete_op, put_op
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.bodies import parse_body
@@ -69,9 +69,10 @@ _ID_CHARS: Final = 36
 class QueryEndpoints:
     """Endpoints under `/v1/query`."""
 
-    def __init__(self, context: Unconverted, reader: ServiceReader) -> None:
+    def __init__(self, context: ExtensionContext, reader: ServiceReader) -> None:
         self._context = context
         self._member = context.member
+        self._store = context.store
         self._authorizer = Authorizer(context)
         self._reader = reader
         self._parsed: tuple[int, dict[tuple[bytes, int], Query | None]] = 0, {}
@@ -89,7 +90,7 @@ class QueryEndpoints:
     async def create(self, req: ConsulRequest) -> ConsulResult:
         """Stores a new query and returns its ID."""
         query = {"ID": str(uuid4()), **_validated_query(await req.object())}
-        await self._store(query, is_new=True)
+        await self._save(query, is_new=True)
         return ConsulResult({"ID": query["ID"]})
 
     async def update(self, req: ConsulRequest) -> ConsulResult:
@@ -98,7 +99,7 @@ class QueryEndpoints:
         query = {"ID": req.name, **_validated_query(await req.object())}
         _, readable_queries = await self._read(only_readable=True)
         _check_exists(req.name, readable_queries)
-        await self._store(query, is_new=False)
+        await self._save(query, is_new=False)
         return ConsulResult(body=b"")
 
     async def delete(self, req: ConsulRequest) -> ConsulResult:
@@ -108,12 +109,12 @@ class QueryEndpoints:
         if self._authorizer.rules is not None:
             self._require_write(_check_exists(req.name, queries))
         deletion = delete_op(QUERIES + bytes_of(req.name))
-        await write(self._member, TxnRequest(success=[deletion]))
+        await write(self._store, TxnRequest(success=[deletion]))
         # Reported after the write, so that only an authorized client learns whether it existed.
         _check_exists(req.name, queries)
         return ConsulResult(body=b"")
 
-    async def _store(self, query: Query, *, is_new: bool) -> None:
+    async def _save(self, query: Query, *, is_new: bool) -> None:
         """Stores a query unless its name is already taken."""
         self._require_write(query)
         lease = lease_of(query["Session"])
@@ -127,14 +128,14 @@ class QueryEndpoints:
             if query["Session"] and not await self._is_session(query["Session"]):
                 raise _failed(f"invalid session {json.dumps(query['Session'])}")
             unchanged = unchanged_since(revision, QUERIES, QUERIES_END)
-            if not await write(self._member, TxnRequest(compare=[unchanged], success=[put])):
+            if not await write(self._store, TxnRequest(compare=[unchanged], success=[put])):
                 raise ConflictError
 
-        await self._context.registry.writes.run((QUERIES,), attempt)
+        await self._context.registry.run_write((QUERIES,), attempt)
 
     async def _is_session(self, id_: str) -> bool:
         _, (stored,) = await read_values(
-            self._member, [SESSIONS + bytes_of(id_.lower())], stale=True
+            self._store, [SESSIONS + bytes_of(id_.lower())], stale=True
         )
         return stored is not None
 
@@ -154,21 +155,21 @@ class QueryEndpoints:
 
     async def _read(self, *, only_readable: bool = False) -> tuple[int, list[Query]]:
         """Like `_read_local`, once the member has caught up."""
-        await self._member.linearize()
+        await self._store.linearize()
         return await self._read_local(only_readable=only_readable)
 
     async def _read_local(self, *, only_readable: bool) -> tuple[int, list[Query]]:
         """Returns all queries, or with `only_readable` those whose keys a user may read."""
         revision, parsed = self._parsed
-        if revision != self._member.revision:
+        if revision != self._store.revision:
             request = RangeRequest(key=QUERIES, range_end=QUERIES_END)
-            revision, (result,) = await read_ranges(self._member, [request], stale=True)
+            revision, (result,) = await self._store.ranges([request], linearizable=False)
             parsed = {
                 (kv.key, kv.mod_revision): parsed.get((kv.key, kv.mod_revision)) or _parse(kv)
                 async for kv in time_sliced(result.kvs)
             }
             self._parsed = revision, parsed
-        user = self._context.authenticator.permissions() if only_readable else None
+        user = self._context.access.current_permissions() if only_readable else None
         keys = None if user is None or user.rules else user.readable
         return revision, [
             each
@@ -178,7 +179,7 @@ class QueryEndpoints:
 
     async def _get(self, req: ConsulRequest) -> ConsulResult:
         _check_id(id_ := req.name)
-        await confirm_read(self._member, req)
+        await confirm_read(self._context, req)
         revision, queries = await self._read_local(only_readable=True)
         for query in queries:
             if query["ID"] == id_:
@@ -191,7 +192,7 @@ class QueryEndpoints:
 
     async def all(self, req: ConsulRequest) -> ConsulResult:
         """Lists all queries."""
-        await confirm_read(self._member, req)
+        await confirm_read(self._context, req)
         revision, queries = await self._read_local(only_readable=True)
         return ConsulResult(
             [_rendered(each) for each in queries if self._is_listed(each)], revision
@@ -215,7 +216,7 @@ class QueryEndpoints:
         fields = {
             **await build(req, query),
             "Index": revision,
-            **leader_fields(self._context.registry),
+            **leader_fields(self._member),
         }
         return ConsulResult(fields, revision)
 
@@ -234,7 +235,7 @@ class QueryEndpoints:
         rows = await self._reader.routable(req, service, matches, text)
         datacenter, failovers = self._reader.datacenter, 0
         if not rows:
-            datacenters = self._context.parts.get(Datacenters)
+            datacenters = self._member.shared(Datacenters)
             for remote in (
                 failover_order(definition, datacenters.remotes, datacenters.nearest)
                 if datacenters
@@ -248,7 +249,7 @@ class QueryEndpoints:
         random.shuffle(rows)
         near = req.text("near") or definition["Near"]
         if near in CLIENT_NODE_ALIASES:
-            client = agent_of(req, self._context)
+            client = agent_of(req, self._member)
             rows.sort(
                 key=lambda row: client not in (row["Node"]["Node"], row["Node"].get("Address"))
             )

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.result_meter import ResultMeter, task_reservation
-from kvstore.errors import LEASE_NOT_FOUND, PROPOSAL_DROPPED, EtcdError
+from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.flags import ConsulSettings
 from kvstore.extensions.consul.model.keys import (
@@ -20,89 +20,73 @@ from kvstore.extensions.consul.model.keys import (
     prefix_end,
     stored_value,
 )
-from kvstore.frontends.grpc.validation import check_quota, put_cost
+from kvstore.frontends.grpc.validation import put_cost
 from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import (
     Compare,
     LeaseGrantRequest,
-    LeaseRevokeRequest,
     PutRequest,
     RangeRequest,
     RangeResponse,
-    RequestOp,
     TxnRequest,
-    TxnResponse,
     WatchResponse,
 )
-from kvstore.registry.authorization import PRINCIPAL, permit_key
+from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.errors import not_written
-from kvstore.store.member.callbacks import awaited
-from kvstore.store.member.member import Member
-from kvstore.store.member.reads.metered_read import read_metered
-from kvstore.store.member.results import ReadResult
 from kvstore.store.statemachine.auth.permissions import UserPermissions
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.consul.records import LOCKS
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.reads.view import StateView
-from kvstore.store.statemachine.results import ApplyResult
+
+if TYPE_CHECKING:
+    from kvstore.api.store import StoreApi
 
 # ---- keys ----------------------------------------------------------------------------------------
 
 
-_SUCCEEDED: Final = TxnResponse(succeeded=True).SerializeToString()
 Ranges = Sequence[tuple[bytes, bytes]]
 """Pairs of key and range end, as in etcd requests."""
 
 
-def kv_prefix(context: Unconverted) -> bytes:
+def kv_prefix(context: ExtensionContext) -> bytes:
     """Returns the store prefix under which Consul's keys are stored."""
-    return (context.parts.get(ConsulSettings) or ConsulSettings()).kv_prefix
+    return (context.member.shared(ConsulSettings) or ConsulSettings()).kv_prefix
 
 
-async def read_ranges(
-    member: Member, requests: Sequence[RangeRequest], *, stale: bool = False
-) -> tuple[int, list[RangeResponse]]:
-    """Returns the revision and a response for each request, without checking permissions. With
-    `stale`, reads this member's local state."""
-    request = TxnRequest(success=[RequestOp(request_range=each) for each in requests])
-    result: ReadResult = await awaited(lambda done: member.kv.read_txn(request, stale, done))
-    found = TxnResponse.FromString(result.body).responses
-    return result.revision, [each.response_range for each in found]
-
-
-def peek_values(member: Member, keys: Sequence[bytes]) -> list[StoredValue | None] | None:
+def peek_values(store: StoreApi, keys: Sequence[bytes]) -> list[StoredValue | None] | None:
     """Like a stale `read_values` that does not wait. Returns None if it would have to."""
-    found = member.kv.peek(keys)
+    found = store.peek(keys)
     if found is None:
         return None
     return [None if each is None else stored_value(KeyValue.FromString(each)) for each in found]
 
 
 async def read_values(
-    member: Member, keys: Sequence[bytes], *, stale: bool = False
+    store: StoreApi, keys: Sequence[bytes], *, stale: bool = False
 ) -> tuple[int, list[StoredValue | None]]:
-    """Like `read_ranges`, for single keys."""
+    """Returns the revision and the value of each key, without checking permissions. With `stale`,
+    reads this member's local state."""
     if not stale:
-        await member.linearize()
+        await store.linearize()
     if (
         len(keys) <= limits.INLINE_READ_KEYS_MAX
-        and (values := peek_values(member, keys)) is not None
+        and (values := peek_values(store, keys)) is not None
     ):
-        return member.revision, values
-    revision, found = await read_ranges(
-        member, [RangeRequest(key=each) for each in keys], stale=True
-    )
+        return store.revision, values
+    requests = [RangeRequest(key=each) for each in keys]
+    revision, found = await store.ranges(requests, linearizable=False)
     return revision, [stored_value(each.kvs[0]) if each.kvs else None for each in found]
 
 
-async def keep_note(context: Unconverted, current: KeyValue, txn: TxnRequest) -> None:
+async def keep_note(ui_context: Any, current: KeyValue, txn: TxnRequest) -> None:
     """Adds a key's note to an edit of its value, because a note applies to only one revision."""
+    context: ExtensionContext = ui_context.new
     name = current.key.removeprefix(kv_prefix(context))
     if name == current.key or not (current.version and txn.success[0].HasField("request_put")):
         return
-    _, (note, lock) = await read_values(context.member, (NOTES + name, LOCKS + name))
+    _, (note, lock) = await read_values(context.store, (NOTES + name, LOCKS + name))
     stored = assemble_entry(name, stored_value(current), note, lock)
     if stored.entry is not None and stored.note == current.mod_revision:
         if is_held := bool(stored.entry.session) and not stored.entry.ends_with_session:
@@ -111,7 +95,7 @@ async def keep_note(context: Unconverted, current: KeyValue, txn: TxnRequest) ->
             txn.success.add(request_put=PutRequest(key=NOTES + name, value=text, ignore_lease=True))
 
 
-async def read_listing(member: Member, request: RangeRequest) -> tuple[int, RangeResponse]:
+async def read_listing(store: StoreApi, request: RangeRequest) -> tuple[int, RangeResponse]:
     """Returns the revision and a local range, with memory reserved for listing it as JSON."""
 
     def reading(view: StateView) -> Job[tuple[int, list[bytes]]]:
@@ -120,7 +104,7 @@ async def read_listing(member: Member, request: RangeRequest) -> tuple[int, Rang
         return view.revision, result.chunks
 
     copies = 2 * limits.RESULT_COPIES  # the decoded range stays in memory
-    revision, chunks = await read_metered(member.kv, reading, copies=copies, linearizable=False)
+    revision, chunks = await store.read_async(reading, copies=copies, linearizable=False)
     return revision, RangeResponse.FromString(b"".join(chunks))
 
 
@@ -130,7 +114,7 @@ def result_meter() -> ResultMeter:
 
 
 async def read_pages(
-    member: Member,
+    store: StoreApi,
     prefix: bytes,
     meter: ResultMeter | None = None,
     *,
@@ -146,7 +130,7 @@ async def read_pages(
         serializable=True,
         keys_only=keys_only,
     )
-    async for at, body, _ in member.kv.range_chunks(request, limits.PAGE_BYTES):
+    async for at, body, _ in store.range_chunks(request, limits.PAGE_BYTES):
         kvs = RangeResponse.FromString(body).kvs
         overhead = limits.LISTED_KEY_BYTES if keys_only else limits.ENTRY_BYTES
         if meter is None or meter.add(len(body) + overhead * len(kvs)):
@@ -169,19 +153,19 @@ def readable(permissions: UserPermissions | None, kvs: Sequence[Any]) -> Sequenc
 
 
 def responses(stream: Any) -> Iterator[WatchResponse]:
-    """Yields the pending responses of a `KeyValues.watches` stream."""
+    """Yields the pending responses of a stream from `StoreApi.watch`."""
     while stream.pending:
         for message in stream.take(limits.WATCH_BATCH_MESSAGES, limits.WATCH_BATCH_BYTES):
             yield WatchResponse.FromString(message)
 
 
-async def write(member: Member, request: TxnRequest) -> int:
+async def write(store: StoreApi, request: TxnRequest) -> int:
     """Commits a transaction. Returns its revision, or 0 if a condition failed.
 
     The client needs permission for every operation. The caller must limit the number of operations,
     because the etcd API's limit is not applied here.
     """
-    return await write_encoded(member, request.SerializeToString(), quota_cost(request))
+    return await write_encoded(store, request.SerializeToString(), quota_cost(request))
 
 
 def quota_cost(request: TxnRequest) -> int:
@@ -189,27 +173,18 @@ def quota_cost(request: TxnRequest) -> int:
     return sum(put_cost(op.request_put) for op in request.success[:] if op.HasField("request_put"))
 
 
-async def write_encoded(member: Member, payload: bytes, cost: int, term: int = 0) -> int:
+async def write_encoded(store: StoreApi, payload: bytes, cost: int, term: int = 0) -> int:
     """Like `write`. A `term` is a further condition: the log entry must belong to it."""
-    check_quota(member, cost)
-    if len(payload) > member.config.max_request_bytes:
-        raise BodyTooLargeError(len(payload), member.config.max_request_bytes)
-    try:
-        result: ApplyResult = await awaited(
-            lambda done: member.write(CommandKind.TXN, payload, done, PRINCIPAL.get(), term)
-        )
-    except EtcdError as error:
-        # The session or the term has ended in the meantime.
-        if error == LEASE_NOT_FOUND or (term and error == PROPOSAL_DROPPED):
-            return 0
-        raise
-    return result.revision if result.body.startswith(_SUCCEEDED) else 0
+    store.check_quota(cost)
+    if len(payload) > store.max_request_bytes:
+        raise BodyTooLargeError(len(payload), store.max_request_bytes)
+    return await store.transact(payload, PRINCIPAL.get(), term)
 
 
-async def submit(member: Member, kind: CommandKind, request: Any) -> None:
-    """Submits a command as the client. Raises client-facing errors."""
+async def reworded[T](change: Awaitable[T]) -> T:
+    """Waits for a write, and raises the registry's error if it lacks a leader or a quorum."""
     try:
-        await member.write_async(kind, request.SerializeToString(), PRINCIPAL.get())
+        return await change
     except EtcdError as error:
         raise not_written(error) from None
 
@@ -218,20 +193,19 @@ async def submit(member: Member, kind: CommandKind, request: Any) -> None:
 
 
 class Leases:
-    """Grants, renews and revokes leases on one member."""
+    """Grants and revokes leases on behalf of the client."""
 
-    def __init__(self, member: Member) -> None:
-        self._member = member
+    def __init__(self, store: StoreApi) -> None:
+        self._store = store
 
     @asynccontextmanager
     async def granted(self, ttl_s: int) -> AsyncIterator[int]:
         """Grants a lease for the writes in the block, and revokes it if the block fails. Until
         then the client cannot renew it, so it is kept alive."""
-        lease = self._member.leases.new_id()
+        lease = self._store.new_lease_id()
         try:
-            with self._member.renewals.keeping_alive((lease,), PRINCIPAL.get()):
-                request = LeaseGrantRequest(ID=lease, TTL=ttl_s)
-                await submit(self._member, CommandKind.LEASE_GRANT, request)
+            with self._store.keeping_alive((lease,), PRINCIPAL.get()):
+                await reworded(self._store.grant(lease, ttl_s, PRINCIPAL.get()))
                 yield lease
         except BaseException:  # includes cancellation when the client disconnects
             with suppress(EtcdError):
@@ -246,7 +220,7 @@ class Leases:
         Revokes the lease and returns False if a leader change has reordered the entries, or if
         `confirm`, which runs once they are applied, returns False.
         """
-        member, principal = self._member, PRINCIPAL.get()
+        store, principal = self._store, PRINCIPAL.get()
         grant = LeaseGrantRequest(ID=lease, TTL=ttl_s).SerializeToString()
         outcome: asyncio.Future[EtcdError | None] = asyncio.get_running_loop().create_future()
 
@@ -256,9 +230,9 @@ class Leases:
 
         is_written = False
         try:
-            with member.renewals.keeping_alive((lease,), principal):
-                member.write(CommandKind.LEASE_GRANT, grant, done, principal)
-                revision = await write(member, request)
+            with store.keeping_alive((lease,), principal):
+                store.propose(CommandKind.LEASE_GRANT, grant, done, principal)
+                revision = await write(store, request)
                 if (error := await outcome) is not None:
                     raise error
                 is_written = revision != 0 and await confirm()
@@ -272,25 +246,4 @@ class Leases:
 
     async def revoke(self, lease: int) -> None:
         """Revokes a lease and deletes its keys. Idempotent."""
-        try:
-            await submit(self._member, CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=lease))
-        except EtcdError as error:
-            if error != LEASE_NOT_FOUND:
-                raise
-
-    async def renew(self, lease: int, key: bytes = b"") -> bool:
-        """Renews a lease. Returns False if it has expired.
-
-        The client needs write permission for every key attached to the lease. If `key` is the only
-        one, the check needs no round trip to other members.
-        """
-        member = self._member
-        if member.leases.try_renew(lease):
-            return True
-        if not key:
-            return await member.renewals.renew(lease, PRINCIPAL.get())
-        permitted = member.users.state.enabled
-        permit_key(member, key)
-        return bool(
-            await awaited(lambda done: member.leases.keep_alive(lease, done, permitted=permitted))
-        )
+        await reworded(self._store.revoke(lease, PRINCIPAL.get()))

@@ -12,7 +12,7 @@ from itertools import starmap
 from operator import itemgetter
 from typing import Any, Final
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.audit_notes import note_change, note_retry
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.errors import EtcdError
@@ -74,10 +74,12 @@ _NAMES: Final = {
 class TxnEndpoint:
     """The `/v1/txn` endpoint."""
 
-    def __init__(self, context: Unconverted, store: KeyStore, view: ConsulView) -> None:
+    def __init__(self, context: ExtensionContext, key_store: KeyStore, view: ConsulView) -> None:
         self._context = context
         self._member = context.member
-        self._store = store
+        self._store = context.store
+        self._access = context.access
+        self._key_store = key_store
         self._view = view
         self._reads: BoundedCache[bytes, list[KvOperation]] = BoundedCache(
             size_max=_REPEATED_READS_MAX, size_of=len
@@ -99,12 +101,12 @@ class TxnEndpoint:
         if not operations:
             return ConsulResult({"Results": [], "Errors": None})
         stale = may_be_stale(self._member, req.max_stale_s)
-        caught_up = bool(reads) and await self._store.prepare_reads(reads, stale=stale)
+        caught_up = bool(reads) and await self._key_store.prepare_reads(reads, stale=stale)
         if caught_up and not req.is_still_authorized:
-            await req.authenticate(self._context.authenticator)
-        is_compact = caught_up and not req.has("pretty") and self._context.registry.has_leader
-        if is_compact and (rows := self._store.indexed_reads(reads)):
-            return ConsulResult(body=_READS_BODY % (b'},{"KV":'.join(rows), self._member.revision))
+            await req.authenticate(self._access)
+        is_compact = caught_up and not req.has("pretty") and self._member.leader_id != 0
+        if is_compact and (rows := self._key_store.indexed_reads(reads)):
+            return ConsulResult(body=_READS_BODY % (b'},{"KV":'.join(rows), self._store.revision))
         return await self._evaluate(req, operations, caught_up, may_retry)
 
     async def _evaluate(
@@ -116,7 +118,7 @@ class TxnEndpoint:
     ) -> ConsulResult:
         """Runs any operations. A denial is one of the errors in a 409 response, so one by an
         outdated authentication state is retried here."""
-        auth = self._member.users.state
+        auth = self._access.state
         keys = [(at, each) for at, each in enumerate(operations) if isinstance(each, KvOperation)]
         if any(each.verb == "lock" for _, each in keys):
             await rule_out_disconnect(req.request)
@@ -134,7 +136,7 @@ class TxnEndpoint:
                 check_status=each.fields.get("Status"),
             )
         catalog_ops = CatalogOperations(self._context, self._view, others) if others else None
-        revision, outcome = await self._store.change(
+        revision, outcome = await self._key_store.change(
             [each for _, each in keys], catalog_ops, caught_up=caught_up
         )
         failed = [(keys[position][0], reason) for position, reason in outcome.errors]
@@ -148,7 +150,7 @@ class TxnEndpoint:
                 ]
                 await catalog_ops.finish()
         denied = any(isinstance(reason, DeniedError) for _, reason in failed)
-        if denied and may_retry and await self._member.users.is_outdated(auth):
+        if denied and may_retry and await self._access.is_outdated(auth):
             note_retry()
             return await self.run(req, may_retry=False)
         if failed:
@@ -168,7 +170,7 @@ class TxnEndpoint:
         )
         fields: dict[str, Any] = {"Results": [], "Errors": None}
         if all(each.verb in READING for each in operations):
-            fields |= {"Index": revision, **leader_fields(self._context.registry)}
+            fields |= {"Index": revision, **leader_fields(self._member)}
         if not (outcome.results or objects):
             return ConsulResult(fields)
         results = merge(pairs, objects, key=itemgetter(0))
@@ -298,7 +300,7 @@ class CatalogOperations:
 
     def __init__(
         self,
-        context: Unconverted,
+        context: ExtensionContext,
         view: ConsulView,
         operations: Sequence[tuple[int, ObjectOperation]],
     ) -> None:
@@ -334,7 +336,7 @@ class CatalogOperations:
     async def evaluate(self, *, linearizable: bool) -> TxnRequest:
         """Evaluates the operations and returns their conditions and writes."""
         if linearizable:
-            await self._context.registry.catalog.catch_up()
+            await self._context.registry.catch_up()
         await self._view.settle()
         entries = [
             entry for node in self._nodes async for entry in time_sliced(self._view.on_node(node))
@@ -342,7 +344,7 @@ class CatalogOperations:
         stored_nodes = {name: self._view.keys.nodes.get(name) for name in self._nodes}
         now_ms = self._member.wall_ms()
         pending = PendingCatalog(
-            stored_nodes, entries, self._context.datacenter, now_ms, self._permit
+            stored_nodes, entries, self._member.datacenter, now_ms, self._permit
         )
         self.errors, self.results = [], []
         async for position, operation in time_sliced(self._operations):
@@ -390,12 +392,12 @@ class CatalogOperations:
         """Checks a key against a user's permissions."""
         if self._authorizer.rules is not None:
             return
-        users = self._member.users
+        access = self._context.access
         try:
             if writing:
-                users.permit_writing(PRINCIPAL.get(), key)
+                access.permit_write(PRINCIPAL.get(), key)
             else:
-                users.permit_range(PRINCIPAL.get(), key, b"")
+                access.permit_read(PRINCIPAL.get(), key)
         except EtcdError as error:
             raise DeniedError(to_api_error(error).text) from None
 

@@ -4,4 +4,4 @@ from kvstore.extensions.consul.component import ConsulService
 
 
 def add(api, node):
-    ConsulService(node, api.interceptors).register(api.table)
+    api.context.serve.rpcs(ConsulService(api.context))

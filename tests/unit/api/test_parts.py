@@ -91,7 +91,7 @@ async def test_a_lease_is_renewed_until_it_is_revoked(tmp_path: Path) -> None:
         assert 0 < await store.remaining_ttl_s(lease) <= 60
         for _ in range(2):
             await store.revoke(lease, MEMBER)
-        assert not (store.has_lease(lease) or store.try_renew(lease))
+        assert not store.has_lease(lease)
         assert not await store.renew(lease, None)
 
 

@@ -10,7 +10,7 @@ import json
 from collections.abc import Iterable
 from typing import Final
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.errors import INVALID_AUTH_TOKEN, REQUEST_TOO_LARGE, Code, EtcdError
 from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.model.keys import ROOT, key_text, prefix_end
@@ -76,8 +76,9 @@ def is_instance_visible(rules: RuleSet | None, instance: Instance) -> bool:
 class Authorizer:
     """Authorizes the request that the current task is handling."""
 
-    def __init__(self, context: Unconverted) -> None:
-        self._member = context.member
+    def __init__(self, context: ExtensionContext) -> None:
+        self._access = context.access
+        self._store = context.store
         prefixes = kv_prefix(context), ROOT, _SERVICES
         self._scope = tuple((each, prefix_end(each)) for each in prefixes)
 
@@ -89,49 +90,49 @@ class Authorizer:
         if (
             principal is None
             or principal.method is not AuthMethod.ACL
-            or not (auth := self._member.machine.auth).enabled
+            or not (auth := self._access.state).enabled
         ):
             return None
         if (permissions := auth.token_permissions(principal)) is None:
             raise INVALID_AUTH_TOKEN
         return permissions.rules
 
-    def allows(self, resource: str, name: str | bytes, access: Access = Access.WRITE) -> bool:
+    def allows(self, resource: str, name: str | bytes, level: Access = Access.WRITE) -> bool:
         """Returns whether `require` would succeed."""
         rules = self.rules
-        return rules is None or rules.allows(resource, _encoded(name), access)
+        return rules is None or rules.allows(resource, _encoded(name), level)
 
-    def check(self, resource: str, name: str | bytes, access: Access = Access.READ) -> None:
+    def check(self, resource: str, name: str | bytes, level: Access = Access.READ) -> None:
         """Raises EtcdError if the client's ACL token lacks a permission."""
-        if not self.allows(resource, name, access):
-            raise _denial(resource, _encoded(name), access)
+        if not self.allows(resource, name, level):
+            raise _denial(resource, _encoded(name), level)
 
-    def require(self, resource: str, name: str | bytes, access: Access = Access.WRITE) -> None:
+    def require(self, resource: str, name: str | bytes, level: Access = Access.WRITE) -> None:
         """Like `check`, and lets the request write on the condition that the token still has the
         permission when each write is applied. Without this call, every write is denied."""
         principal, rules = PRINCIPAL.get(), self.rules
         if principal is None or rules is None:
             return
-        need = resource, _encoded(name), access
+        need = resource, _encoded(name), level
         if not rules.allows(*need):
             raise _denial(*need)
         if need not in principal.needs:
             needs = (*principal.needs, need)
             principal = Principal(AuthMethod.ACL, principal.user, principal.at, needs, self._scope)
-            if len(principal.packed) > self._member.config.max_request_bytes:
+            if len(principal.packed) > self._store.max_request_bytes:
                 raise REQUEST_TOO_LARGE
             PRINCIPAL.set(principal)
 
-    def require_privileged(self, resource: str, name: str, access: Access) -> None:
+    def require_privileged(self, resource: str, name: str, level: Access) -> None:
         """Like `require`, for requests that a kvstore user may make only with the root role."""
-        permissions = self._member.users.permissions(PRINCIPAL.get())
+        permissions = self._access.permissions(PRINCIPAL.get())
         if permissions is not None and permissions.rules is None:
             raise EtcdError(
                 Code.PERMISSION_DENIED,
-                f"the request needs permission '{resource}:{access.name.lower()}', or the token of "
+                f"the request needs permission '{resource}:{level.name.lower()}', or the token of "
                 "a user with the root role. Send a token in X-Consul-Token",
             )
-        self.require(resource, name, access)
+        self.require(resource, name, level)
 
     def require_registration(self, instance: Instance, spellings: Iterable[str]) -> None:
         """Requires the permissions to register a service.
@@ -153,12 +154,12 @@ class Authorizer:
             self.require("service", each)
 
 
-def _denial(resource: str, name: bytes, access: Access) -> EtcdError:
+def _denial(resource: str, name: bytes, level: Access) -> EtcdError:
     principal = PRINCIPAL.get()
     accessor = principal.user.partition("/")[2] if principal else ANONYMOUS_ID
     token = "anonymous token" if accessor == ANONYMOUS_ID else f"token with AccessorID '{accessor}'"
-    level = min(access, Access.WRITE).name.lower()
+    word = min(level, Access.WRITE).name.lower()
     target = f" on {json.dumps(key_text(name[:200]))}" if name else ""
     return EtcdError(
-        Code.PERMISSION_DENIED, f"{token} lacks permission '{resource}:{level}'{target}"
+        Code.PERMISSION_DENIED, f"{token} lacks permission '{resource}:{word}'{target}"
     )

@@ -7,7 +7,7 @@ from http import HTTPStatus
 from typing import Final
 from uuid import NAMESPACE_URL, uuid5
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.audit_notes import note, note_kind
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import ANONYMOUS_ID, Authorizer
@@ -50,13 +50,13 @@ _TOPIC: Final = "acl"
 class AclEndpoints:
     """Endpoints that manage tokens, roles and policies."""
 
-    def __init__(self, context: Unconverted, view: ConsulView) -> None:
+    def __init__(self, context: ExtensionContext, view: ConsulView) -> None:
         self._context, self._view = context, view
-        self._users = context.member.users
+        self._access = context.access
         self._authorizer = Authorizer(context)
-        self._store = AclStore(context.member, context.datacenter)
+        self._acl_store = AclStore(context)
         self._change_index = ChangeIndex()
-        context.authenticator.subscribers.append(self._on_change)
+        context.access.subscribe(self._on_change)
         routes: dict[tuple[str, str], Handler] = {
             ("GET", "acl/token/self"): self._self,
             ("PUT", "acl/bootstrap"): self._bootstrap,
@@ -81,21 +81,21 @@ class AclEndpoints:
 
     @property
     def _revision(self) -> int:
-        return self._users.state.acl.revision
+        return self._access.state.acl.revision
 
     async def _if_enabled(self, handler: Handler, req: ConsulRequest) -> ConsulResult | Wait:
         """Calls a handler on a current state, after the wait of a blocking query."""
-        if not self._users.state.enabled:
-            await self._users.try_catch_up()
-        if self._users.state.enabled:
+        if not self._access.enabled:
+            await self._access.try_catch_up()
+        if self._access.enabled:
             wait_end = req.request.wait_end
             if wait_end is None or wait_end is WaitEnd.TIMEOUT:
-                await confirm_read(self._context.member, req)
+                await confirm_read(self._context, req)
             blocks = wait_end is None and req.index > 0 and req.request.method == "GET"
             if blocks and req.index >= self._revision:
                 return req.wait(partial(self._change_index.subscribe, _TOPIC, req.index))
-        await req.authenticate(self._context.authenticator)
-        if not self._users.state.enabled:
+        await req.authenticate(self._access)
+        if not self._access.enabled:
             raise ApiError(
                 HTTPStatus.UNAUTHORIZED,
                 "ACL support disabled: run `kvstore auth enable` to enforce tokens and policies",
@@ -110,7 +110,7 @@ class AclEndpoints:
             raise ApiError(HTTPStatus.BAD_REQUEST, f"?filter is not supported for {_LISTS[kind]}")
         revision = self._revision
         links = {f"{each}/{req.text(each).lower()}" for each in LINK_FIELDS if req.text(each)}
-        records = [] if req.text("authmethod") else self._store.records(kind)
+        records = [] if req.text("authmethod") else self._acl_store.records(kind)
         service = req.text("servicename")
 
         def is_selected(row: Fields) -> bool:
@@ -120,17 +120,19 @@ class AclEndpoints:
 
         linking = (each for each in records if links.issubset(each.links))
         rows = [
-            row async for row in time_sliced(map(self._store.render, linking)) if is_selected(row)
+            row
+            async for row in time_sliced(map(self._acl_store.render, linking))
+            if is_selected(row)
         ]
         return ConsulResult(body=await serialize(rows, pretty=req.has("pretty")), index=revision)
 
     async def _by_id(self, kind: str, req: ConsulRequest) -> ConsulResult:
         self._authorizer.require_privileged("acl", "", Access.READ)
-        record = self._store.find(kind, req.require_name(f"{kind} ID"))
+        record = self._acl_store.find(kind, req.require_name(f"{kind} ID"))
         if record is None:
             status = HTTPStatus.NOT_FOUND if kind == "role" else HTTPStatus.FORBIDDEN
             raise ApiError(status, _NOT_FOUND)
-        fields = self._store.render(record)
+        fields = self._acl_store.render(record)
         if kind == "token" and req.flag("expanded"):
             roles = self._linked("role", fields)
             fields |= {
@@ -142,22 +144,26 @@ class AclEndpoints:
 
     def _linked(self, kind: str, *owners: Fields) -> list[Fields]:
         ids = sorted({link["ID"] for each in owners for link in each.get(LINK_FIELDS[kind], ())})
-        return [self._store.render(found) for id_ in ids if (found := self._store.find(kind, id_))]
+        return [
+            self._acl_store.render(found)
+            for id_ in ids
+            if (found := self._acl_store.find(kind, id_))
+        ]
 
     async def _by_name(self, kind: str, req: ConsulRequest) -> ConsulResult:
         self._authorizer.require_privileged("acl", "", Access.READ)
-        record = self._store.find_by_name(kind, req.require_name(f"{kind} name"))
+        record = self._acl_store.find_by_name(kind, req.require_name(f"{kind} name"))
         if record is None:
             raise ApiError(HTTPStatus.NOT_FOUND, _NOT_FOUND)
-        return ConsulResult(self._store.render(record), self._revision)
+        return ConsulResult(self._acl_store.render(record), self._revision)
 
     async def _self(self, req: ConsulRequest) -> ConsulResult:
         principal = PRINCIPAL.get()
         if principal is None or principal.method is AuthMethod.ACL:
             id_ = principal.user.partition("/")[2] if principal else ANONYMOUS_ID
-            if not req.token or (record := self._store.find("token", id_)) is None:
+            if not req.token or (record := self._acl_store.find("token", id_)) is None:
                 raise ApiError(HTTPStatus.FORBIDDEN, _NOT_FOUND)
-            return ConsulResult(self._store.render(record, req.token), self._revision)
+            return ConsulResult(self._acl_store.render(record, req.token), self._revision)
         management = {"ID": MANAGEMENT_ID, "Name": "global-management"}
         fields = {
             "AccessorID": str(uuid5(NAMESPACE_URL, f"kvstore:user:{principal.user}")),
@@ -173,9 +179,9 @@ class AclEndpoints:
     async def _save(self, kind: str, req: ConsulRequest) -> ConsulResult:
         self._authorizer.require_privileged("acl", "", Access.WRITE)
         if kind == "token" and req.name.endswith("/clone"):
-            saved = await self._store.save(kind, "", await self._clone(req))
+            saved = await self._acl_store.save(kind, "", await self._clone(req))
         else:
-            saved = await self._store.save(kind, req.name, await req.object())
+            saved = await self._acl_store.save(kind, req.name, await req.object())
         note(object=kind, object_id=saved[ID_FIELDS[kind]])
         warning = saved.pop("Warning", "").replace('"', "'")
         return ConsulResult(saved, headers={"Warning": f'299 - "{warning}"'} if warning else {})
@@ -183,10 +189,10 @@ class AclEndpoints:
     async def _clone(self, req: ConsulRequest) -> Fields:
         """Returns the definition of a token with the same permissions and expiration time."""
         body = read(ACL_RECORDS["token"], await req.object()) if await req.body() else {}
-        original = self._store.find("token", req.name.removesuffix("/clone"))
+        original = self._acl_store.find("token", req.name.removesuffix("/clone"))
         if original is None:
             raise ApiError(HTTPStatus.FORBIDDEN, _NOT_FOUND)
-        fields = self._store.render(original)
+        fields = self._acl_store.render(original)
         description = body.get("Description") or fields["Description"]
         return {**fields, "AccessorID": "", "SecretID": "", "Description": description}
 
@@ -198,9 +204,9 @@ class AclEndpoints:
                 HTTPStatus.INTERNAL_SERVER_ERROR,
                 "Deletion of the request's authorization token is not permitted",
             )
-        if self._store.find(kind, id_):  # any other value could be a secret, sent by mistake
+        if self._acl_store.find(kind, id_):  # any other value could be a secret, sent by mistake
             note(object=kind, object_id=id_)
-        await self._store.delete(kind, id_)
+        await self._acl_store.delete(kind, id_)
         return ConsulResult(True)
 
     # ---- features that kvstore lacks ---------------------------------------------------------
@@ -238,8 +244,8 @@ class AclEndpoints:
             raise ApiError(HTTPStatus.BAD_REQUEST, text)
         checks = [read(ACL_CHECK, each) for each in body]
         if not all(self._allows(req.permissions, each) for each in checks):
-            await self._users.try_catch_up()
-            await req.authenticate(self._context.authenticator)
+            await self._access.try_catch_up()
+            await req.authenticate(self._access)
         for name in req.values("registration"):
             if self._authorizer.allows("service", name):
                 instance = instance_of({"Service": name}, "localhost")

@@ -21,6 +21,7 @@ from uuid import uuid4
 
 import msgpack
 
+from kvstore.api.context import ExtensionContext
 from kvstore.base.timestamps import rfc3339
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.consul import limits
@@ -33,15 +34,11 @@ from kvstore.extensions.consul.acl.rules import (
 )
 from kvstore.extensions.consul.http.body_fields import ACL_RECORDS, read
 from kvstore.extensions.consul.http.response import server_error
-from kvstore.frontends.grpc.member_barrier import MemberBarrier
-from kvstore.frontends.grpc.validation import check_quota
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.names import ValidationError
 from kvstore.model.times import milliseconds
 from kvstore.registry.authorization import PRINCIPAL
-from kvstore.store.member.maintenance.cleanup import earliest_clock_ms
-from kvstore.store.member.member import Member
 from kvstore.store.statemachine.auth.acl import (
     ACL_CONFLICT,
     ANONYMOUS_ALIAS,
@@ -51,7 +48,6 @@ from kvstore.store.statemachine.auth.acl import (
     Rule,
     alias_of,
 )
-from kvstore.store.statemachine.auth.changes import AuthChange
 from kvstore.store.statemachine.auth.principal import MEMBER
 
 _LOG = logging.getLogger(__name__)
@@ -115,11 +111,11 @@ _BUILTINS: Final = {
 class AclStore:
     """The ACL records on one member. Writes are authorized as `PRINCIPAL`."""
 
-    def __init__(self, member: Member, datacenter: str) -> None:
-        self._member = member
-        self._users = member.users
-        self._datacenter = datacenter
-        self._members = MemberBarrier(member, serving=False)
+    def __init__(self, context: ExtensionContext) -> None:
+        self._member = context.member
+        self._store = context.store
+        self._access = context.access
+        self._datacenter = context.member.datacenter
         self._swept_ms = 0
 
     # ---- reading ---------------------------------------------------------------------------
@@ -134,7 +130,7 @@ class AclStore:
 
     def records(self, kind: str) -> list[AclRecord]:
         """Returns the unexpired records of one kind, ordered by ID."""
-        found = {**_BUILTINS, **{each.key: each for each in self._users.state.acl.records()}}
+        found = {**_BUILTINS, **{each.key: each for each in self._access.state.acl.records()}}
         keys = sorted(key for key in found if key.startswith(kind))
         return [found[key] for key in keys if not self._has_expired(found[key])]
 
@@ -155,10 +151,10 @@ class AclStore:
         return {**fields, "Hash": b64encode(digest).decode(), **indexes}
 
     def _get(self, key: str) -> AclRecord | None:
-        return self._users.state.acl.get(key) or _BUILTINS.get(key)
+        return self._access.state.acl.get(key) or _BUILTINS.get(key)
 
     def _with_alias(self, alias: str) -> AclRecord | None:
-        candidates = self._users.state.acl.get(alias), *map(self._get, _BUILTINS)
+        candidates = self._access.state.acl.get(alias), *map(self._get, _BUILTINS)
         return next((each for each in candidates if each and each.alias == alias), None)
 
     def _has_expired(self, record: AclRecord) -> bool:
@@ -184,7 +180,7 @@ class AclStore:
         for attempt in range(limits.ACL_WRITE_ATTEMPTS):
             # Concurrent writes pick the same expired tokens, and would conflict in every attempt.
             expired = [] if attempt else await self._expired()
-            await self._member.linearize()
+            await self._store.linearize()
             before = self.find(kind, id_)
             if is_new and (before is not None or self._with_alias(alias_of(id_))):
                 raise server_error("Invalid Token: AccessorID is already in use")
@@ -210,7 +206,7 @@ class AclStore:
         if key in _BUILTINS:
             raise server_error(f"Delete operation not permitted on a built-in {kind}")
         for _ in range(limits.ACL_WRITE_ATTEMPTS):
-            await self._member.linearize()
+            await self._store.linearize()
             record = self._get(key)
             if record is None or await self._commit([(key, record.modified, None)]):
                 return
@@ -221,7 +217,7 @@ class AclStore:
         PRINCIPAL.set(MEMBER)
         expired: list[_Change] = [
             (each.key, each.modified, None)
-            async for each in time_sliced(self._users.state.acl.records())
+            async for each in time_sliced(self._access.state.acl.records())
             if 0 < each.expires_ms <= now_ms
         ]
         for start in range(0, len(expired), limits.ACL_SWEEP_RECORDS):
@@ -248,12 +244,12 @@ class AclStore:
     async def _put(self, record: AclRecord, expired: Sequence[AclRecord]) -> bool:
         """Writes a record that was validated against the local state, and removes expired tokens.
         Returns False if that state is outdated."""
-        table = self._users.state.acl
+        table = self._access.state.acl
         before = table.get(record.key)
         if before is not None and before._replace(created=0, modified=0) == record:
             return True
         if before is None:  # taking permissions away must work even if the store is full
-            check_quota(self._member, len(record.document) + len(record.rules))
+            self._store.check_quota(len(record.document) + len(record.rules))
         # A token with another secret is a new one, which requests with the old secret cannot use.
         replaced = [each for each in (before, table.get(record.alias)) if each is not None]
         if not record.key.startswith("token/") or (before and before.alias == record.alias):
@@ -275,16 +271,16 @@ class AclStore:
         now_ms = self._member.wall_ms()
         if abs(now_ms - self._swept_ms) < limits.ACL_SWEEP_MS:
             return []
-        expired = filter(self._has_expired, self._users.state.acl.records())
+        expired = filter(self._has_expired, self._access.state.acl.records())
         batch = list(islice(expired, limits.ACL_SWEEP_RECORDS))
         if len(batch) < limits.ACL_SWEEP_RECORDS:
             self._swept_ms = now_ms
-        now_ms = await earliest_clock_ms(self._member) if batch else 0
+        now_ms = await self._member.earliest_wall_ms() if batch else 0
         return [each for each in batch if each.expires_ms <= now_ms]
 
     async def _commit(self, changes: Sequence[_Change]) -> bool:
         try:
-            await self._users.change(AuthChange.ACL, msgpack.packb(changes), PRINCIPAL.get())
+            await self._access.change_acl(msgpack.packb(changes), PRINCIPAL.get())
         except EtcdError as error:
             if error != ACL_CONFLICT:
                 raise
@@ -293,7 +289,7 @@ class AclStore:
         # A member catches up when it sees an unknown token, but not before it filters a list.
         key = changes[-1][0]
         if key in _BUILTINS or any(expected for each, expected, _ in changes if each == key):
-            await self._members.catch_up()
+            await self._member.catch_up_peers()
         return True
 
     # ---- validation ------------------------------------------------------------------------

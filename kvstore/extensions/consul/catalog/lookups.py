@@ -14,7 +14,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Any, Final
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.memory import MEMORY
 from kvstore.base.parsing import fast_json
 from kvstore.extensions.consul import limits
@@ -156,16 +156,18 @@ def _sized(body: SharedBody) -> tuple[SharedBody, int]:
 class ServiceReader:
     """Instance lookup and response caching shared by all service endpoints."""
 
-    def __init__(self, context: Unconverted, view: ConsulView) -> None:
-        self._context = context
-        self.datacenter = context.datacenter
+    def __init__(self, context: ExtensionContext, view: ConsulView) -> None:
+        self._member = context.member
+        self._store = context.store
+        self._access = context.access
+        self.datacenter = context.member.datacenter
         self.view = view
-        self._catalog = context.registry.catalog
-        self._cache: CacheSection[SharedBody] = self._catalog.responses.section("consul")
-        self.by_node: CacheSection[bytes] = self._catalog.responses.section("consul_nodes")
+        self._registry = context.registry
+        self._cache: CacheSection[SharedBody] = self._registry.responses.section("consul")
+        self.by_node: CacheSection[bytes] = self._registry.responses.section("consul_nodes")
         """Serialized rows that depend on one node. A change leaves those of all others valid."""
-        self._selections: CacheSection[list[Row]] = self._catalog.responses.section("consul_rows")
-        self._renderer = ServiceRenderer(self._catalog, view, context.datacenter)
+        self._selections: CacheSection[list[Row]] = self._registry.responses.section("consul_rows")
+        self._renderer = ServiceRenderer(self._registry, view, context.member.datacenter)
 
     # ---- lookups -------------------------------------------------------------------------
 
@@ -181,7 +183,7 @@ class ServiceReader:
 
         As in Consul, they are ordered by node and then by ID, ignoring case.
         """
-        catalog_service = self._catalog.service(service)
+        catalog_service = self._registry.service(service)
         rules = rules_of(req.permissions)
         if catalog_service is None or not (rules or may_read(req.permissions, service)):
             return []
@@ -224,7 +226,7 @@ class ServiceReader:
             return [fast_json.loads(row.text) async for row in time_sliced(rows)], size
 
         depends_on = self.service_dependencies(service)
-        size = self._catalog.size_of(service)
+        size = self._registry.size_of(service)
         return list(await self._selections.load((query, definition), depends_on, select, size))
 
     def near_first[T](
@@ -235,7 +237,7 @@ class ServiceReader:
 
     def _near(self, req: ConsulRequest) -> str:
         near = req.text("near")
-        return agent_of(req, self._context) if near == "_agent" else near
+        return agent_of(req, self._member) if near == "_agent" else near
 
     async def node_names(self, req: ConsulRequest, *, only_failing: bool = False) -> list[str]:
         """Returns the names of the matching nodes that are visible to the client."""
@@ -257,7 +259,7 @@ class ServiceReader:
 
     def visible_instances(self, req: ConsulRequest, service: ServiceName) -> list[Instance]:
         """Returns a service's instances whose names the client may read, on any node."""
-        found = self._catalog.service(service)
+        found = self._registry.service(service)
         instances = [each.instance for each in found.entries.values()] if found else []
         return [each for each in instances if each and is_service_visible(req.permissions, each)]
 
@@ -273,14 +275,14 @@ class ServiceReader:
     async def ready(self, req: ConsulRequest) -> None:
         """Prepares a read of `/v1/agent/`, which as in Consul needs no leader by default."""
         if req.has("consistent"):
-            await self._catalog.catch_up()
+            await self._registry.catch_up()
         await self._settle(req)
 
     async def catch_up(self, req: ConsulRequest) -> None:
         """Waits until the view is as current as a lookup's consistency mode demands. Raises
         EtcdError."""
         if not self._skips_leader(req)():
-            await self._catalog.catch_up()
+            await self._registry.catch_up()
         await self._settle(req)
 
     async def _settle(self, req: ConsulRequest) -> None:
@@ -291,19 +293,18 @@ class ServiceReader:
     def permissions(self) -> UserPermissions | None:
         """Returns the client's permissions, or None if they hide nothing in the catalog. All such
         clients share cached responses."""
-        rules = rules_of(permissions := self._context.authenticator.permissions())
+        rules = rules_of(permissions := self._access.current_permissions())
         return None if rules is not None and rules.reads_catalog else permissions
 
     def _is_confirmed(self) -> bool:
         """Returns whether the catalog is known to be current without a read round."""
-        member = self._context.member
-        return member.cluster.has_leader_lease() and self._catalog.revision >= member.revision
+        return self._member.has_leader_lease() and self._registry.revision >= self._store.revision
 
     def _skips_leader(self, req: ConsulRequest) -> Callable[[], bool]:
         """Returns a function that tells whether a lookup in this request's consistency mode may
         read the catalog without catching up."""
         if req.max_stale_s:
-            return partial(may_be_stale, self._context.member, req.max_stale_s)
+            return partial(may_be_stale, self._member, req.max_stale_s)
         return (lambda: False) if req.has("consistent") else self._is_confirmed
 
     async def _index_or_wait(self, req: ConsulRequest, topic: Topic) -> int | Wait:
@@ -321,7 +322,7 @@ class ServiceReader:
         else:
             await self.catch_up(req)
         if request.wait_end is not None and not req.is_still_authorized:
-            await req.authenticate(self._context.authenticator)
+            await req.authenticate(self._access)
             await self._settle(req)
         return change_index.index(topic)
 
@@ -382,7 +383,7 @@ class ServiceReader:
 
         result = ConsulResult(body=body, index=index, is_current=is_current)
         if req.max_stale_s < math.inf:
-            result.barrier = ReadBarrier(self._catalog.catch_up, self._skips_leader(req))
+            result.barrier = ReadBarrier(self._registry.catch_up, self._skips_leader(req))
         return result
 
     @staticmethod
@@ -392,7 +393,7 @@ class ServiceReader:
 
     def service_bytes(self, service: ServiceName | None) -> int:
         """Returns the stored size of a service's instances, or of all instances."""
-        return self._catalog.size_bytes if service is None else self._catalog.size_of(service)
+        return self._registry.size_bytes if service is None else self._registry.size_of(service)
 
     def node_bytes(self, name: str) -> int:
         """Returns the stored size of a node's instances."""
@@ -400,7 +401,7 @@ class ServiceReader:
 
     def summary_bytes(self) -> int:
         """Estimates the part of all instances that a list of names or of failures shows."""
-        return self._catalog.size_bytes // limits.SUMMARY_DIVISOR
+        return self._registry.size_bytes // limits.SUMMARY_DIVISOR
 
     def node_dependencies(self, name: str) -> Sequence[Hashable]:
         """Returns the cache dependencies of a node and its instances."""
@@ -448,7 +449,7 @@ class ServiceReader:
         """Builds and caches a body. For the compact rows of a small service, it does not yield to
         the event loop."""
         renderer, depends_on = self._renderer, self.service_dependencies(query.service)
-        service = self._catalog.service(query.service)
+        service = self._registry.service(query.service)
         is_simple = predicate is None and not query.pretty
         if service is None or (
             is_simple

@@ -16,22 +16,18 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 from urllib.parse import unquote
 
+from kvstore.api.context import ExtensionContext
 from kvstore.errors import NO_SPACE, EtcdError, detach
 from kvstore.extensions.consul.catalog.nodes import TTL_PREFIX, ConsulNode, ttl_key
-from kvstore.extensions.consul.storage import Leases, submit
+from kvstore.extensions.consul.storage import Leases, reworded
 from kvstore.frontends.grpc.keys import put_op
 from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_key, node_of_key
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.registry.authorization import PRINCIPAL, permit_key
-from kvstore.registry.catalog import Catalog
-from kvstore.registry.changes import WriteBatcher
+from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.errors import CONTENDED
-from kvstore.registry.health.reserve import GROWTH_BYTES_MAX, put_in_reserve
-from kvstore.registry.service import RegistryService
+from kvstore.registry.health.reserve import GROWTH_BYTES_MAX
 from kvstore.registry.write_path import ConflictError
 from kvstore.store.member.indexes.key_change import KeyChange, StoredKey
-from kvstore.store.member.member import Member as MemberRecord
-from kvstore.store.statemachine.command import CommandKind
 
 NodeUpdate = Callable[[ConsulNode | None], ConsulNode | None]
 """Maps a node's current record to its new record. None means no record."""
@@ -47,10 +43,11 @@ class _Lease(NamedTuple):
 class NodeKeys:
     """One member's copy of the node records and TTL check leases."""
 
-    def __init__(self, member: MemberRecord, catalog: Catalog, on_change: NodeCallback) -> None:
-        self._member = member
-        self._catalog = catalog
-        self._lease_client = Leases(member)
+    def __init__(self, context: ExtensionContext, on_change: NodeCallback) -> None:
+        self._store = context.store
+        self._registry = context.registry
+        self._access = context.access
+        self._lease_client = Leases(context.store)
         self._on_change = on_change
         self.nodes: dict[str, ConsulNode] = {}
         """Stored node records by name."""
@@ -61,7 +58,7 @@ class NodeKeys:
         self.expired_event = asyncio.Event()
         """Set when a check is added to `expired`."""
         self._leases: dict[tuple[str, str], _Lease] = {}
-        self._indexer = catalog.follow_table(
+        self._indexer = context.registry.follow_table(
             "consul nodes", CONSUL_CATALOG_PREFIX, self._apply, deferred=True
         )
 
@@ -80,7 +77,7 @@ class NodeKeys:
 
     async def refresh(self) -> None:
         """Waits until this copy reflects everything that the member has applied."""
-        await self._catalog.wait_in_sync()
+        await self._registry.wait_in_sync()
         await self._indexer.wait_ready()
 
     def with_id(self, node_id: str) -> Sequence[str]:
@@ -132,9 +129,7 @@ class NodeKeys:
 
     # ---- updating nodes ------------------------------------------------------------------
 
-    async def change(
-        self, name: str, change: NodeUpdate, registry: RegistryService
-    ) -> ConsulNode | None:
+    async def change(self, name: str, change: NodeUpdate) -> ConsulNode | None:
         """Updates a node's record, and returns the record that it replaced."""
         key = node_key(name)
 
@@ -142,27 +137,26 @@ class NodeKeys:
             before = self.nodes.get(name)
             after = change(before)
             if after != before:
-                written = await self._write(key, before, after, registry.batcher)
+                written = await self._write(key, before, after)
                 await self.refresh()
                 if not written:
                     raise ConflictError
             return before
 
-        return await registry.writes.run((key,), attempt)
+        return await self._registry.run_write((key,), attempt)
 
-    async def _write(
-        self, key: bytes, before: ConsulNode | None, after: ConsulNode | None, batcher: WriteBatcher
-    ) -> bool:
+    async def _write(self, key: bytes, before: ConsulNode | None, after: ConsulNode | None) -> bool:
         """Replaces a node's record. Returns False if it is no longer `before`."""
-        self._member.users.permit_writing(PRINCIPAL.get(), key)
+        self._access.permit_write(PRINCIPAL.get(), key)
         expected = before.revision if before is not None else 0
         try:
-            return await batcher.compare_and_swap(key, expected, after.encode() if after else None)
+            value = after.encode() if after else None
+            return await self._registry.compare_and_swap(key, expected, value)
         except EtcdError as error:
             if error != NO_SPACE or after is None or not _is_health_change(before, after):
                 raise
             detach(error)
-        return bool(await put_in_reserve(self._member, key, after.encode(), expected))
+        return bool(await self._registry.put_in_reserve(key, after.encode(), expected))
 
     # ---- TTL checks ------------------------------------------------------------------------
 
@@ -181,26 +175,34 @@ class NodeKeys:
         key = ttl_key(node, check_id)
         current = self._leases.get((node, check_id))
         if current is None:
-            permit_key(self._member, key)
-        alive = current is not None and await self._lease_client.renew(current.id, key)
+            self._access.permit_change(key)
+        alive = current is not None and await self._renew(current.id, key)
         if alive and current is not None and current.ttl_s == ttl_s:
             return False
         value = str(ttl_s).encode()
         try:
             async with self._lease_client.granted(ttl_s) as lease:
                 request = TxnRequest(success=[put_op(key, value, lease)])
-                await submit(self._member, CommandKind.TXN, request)
+                await reworded(self._store.write(request, PRINCIPAL.get()))
         except EtcdError as error:
             if error != NO_SPACE or not registered:
                 raise
             detach(error)
-            lease = self._member.leases.new_id()
-            if not await put_in_reserve(self._member, key, value, lease=lease, ttl_s=ttl_s):
+            lease = self._store.new_lease_id()
+            if not await self._registry.put_in_reserve(key, value, lease=lease, ttl_s=ttl_s):
                 raise CONTENDED from None
         await self.refresh()
         if current is not None:
             await self._lease_client.revoke(current.id)
         return not alive
+
+    async def _renew(self, lease: int, key: bytes) -> bool:
+        """Renews a check's lease. Returns False if it has expired. `key` is its only key, so the
+        client's permission needs no round trip to other members."""
+        if not self._access.enabled:
+            return await self._store.renew(lease, PRINCIPAL.get())
+        self._access.permit_change(key)
+        return bool(await self._store.keep_alive_async(lease, permitted=True))
 
     async def report_once(self, node: str, check_id: str, ttl_s: int, renewed: set[int]) -> None:
         """Like `report`, unless the check's lease is among those that the request has `renewed`.

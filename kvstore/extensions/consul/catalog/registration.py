@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial, reduce
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.audit_notes import note
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.consul.acl.access import Authorizer
@@ -52,7 +52,7 @@ from kvstore.model.fields import InstanceName
 from kvstore.model.instances import Instance, check, encode
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
 from kvstore.model.names import TooLargeError, ValidationError, instance_key, node_key
-from kvstore.registry.authorization import PRINCIPAL, permit_key
+from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog_entries import CatalogEntry
 from kvstore.registry.changes import IF_TERM, InstanceUpdate
 from kvstore.registry.errors import TERM_ENDED
@@ -76,10 +76,11 @@ async def write_or_shorten[V, T](
 class Registrar:
     """Performs registry writes for one member's Consul clients."""
 
-    def __init__(self, context: Unconverted, view: ConsulView) -> None:
+    def __init__(self, context: ExtensionContext, view: ConsulView) -> None:
         self._member = context.member
         self._registry = context.registry
-        self._writes = context.registry.writes
+        self._store = context.store
+        self._access = context.access
         self._view = view
         self._keys: NodeKeys = view.keys
         self.authorizer = Authorizer(context)
@@ -116,7 +117,7 @@ class Registrar:
             for owner in owners:
                 context.run(self.require_write, owner)
             principal = context[PRINCIPAL]
-        return self._registry.keeping_alive(leases, (), principal, revives)
+        return self._store.keeping_alive(leases, principal, revives=revives)
 
     # ---- permissions ---------------------------------------------------------------------
 
@@ -145,7 +146,7 @@ class Registrar:
     def _may_write(self, owner: _Owner) -> bool:
         try:
             if self.authorizer.rules is None:
-                permit_key(self._member, _key_of(owner))
+                self._access.permit_change(_key_of(owner))
             else:
                 copy_context().run(self.require_write, owner)
         except EtcdError as error:
@@ -157,7 +158,7 @@ class Registrar:
 
     async def catch_up(self) -> None:
         """Waits until the view reflects every change committed before this call."""
-        await self._registry.catalog.catch_up()
+        await self._registry.catch_up()
         await self._view.settle()
 
     async def find(self, node: str, service_id: str) -> CatalogEntry | None:
@@ -200,12 +201,8 @@ class Registrar:
         writes_once = len(check_requests) < 2 or not any(
             each.definition.ttl_s for each in check_requests
         )
-        if (
-            requested is not None
-            and writes_once
-            and (term := self._member.cluster.caught_up_term())
-        ):
-            await self._registry.catalog.wait_in_sync()
+        if requested is not None and writes_once and (term := self._member.caught_up_term()):
+            await self._registry.wait_in_sync()
             await self._view.settle()
             if self._view.find(node_of(requested), service_id_of(requested)) is None:
                 try:
@@ -232,7 +229,9 @@ class Registrar:
         node, service_id = node_of(requested), service_id_of(requested)
         keys = [_id_key("check", node, each.definition.id) for each in check_requests]
         register = partial(self._register, requested, check_requests, replace_checks, term)
-        return await self._writes.run([*keys, _id_key("service", node, service_id)], register)
+        return await self._registry.run_write(
+            [*keys, _id_key("service", node, service_id)], register
+        )
 
     async def _register(
         self,
@@ -259,7 +258,7 @@ class Registrar:
                 # A service with the same ID from another API may be a different application.
                 before = before if "node" in consul_data(before) else None
             if before is not None and before.name != requested.name:
-                permit_key(self._member, instance_key(before.name))
+                self._access.permit_change(instance_key(before.name))
             now_ms = self._member.wall_ms()
             checks = [self._inherit(node, service_id, each) for each in check_requests]
             new = with_checks(requested, checks, before, now_ms, replace=replace_checks)
@@ -276,7 +275,7 @@ class Registrar:
         if not term:
             # The service may return to the name of such a leftover, and must then be the newest.
             await self.remove_superseded(node, service_id)
-        before, stored, checks, had_node = await self._writes.run(
+        before, stored, checks, had_node = await self._registry.run_write(
             (instance_key(requested.name),), attempt
         )
         if replaced is None or replaced.name != stored.name:
@@ -303,7 +302,7 @@ class Registrar:
         one in the log always sees the earlier one here, and its retry renames that service.
         """
         await self._view.settle()
-        own = self._registry.catalog.entry(name)
+        own = self._registry.entry(name)
         if own is None or own.instance is None:
             return
         if any(
@@ -325,7 +324,7 @@ class Registrar:
 
         async def attempt() -> None:
             await self._view.settle()
-            entry = self._registry.catalog.entry(replaced.name)
+            entry = self._registry.entry(replaced.name)
             if entry is None or entry.instance is None or entry.created != replaced.created:
                 return
             await self._carry_updates(node, entry.instance, key, statuses)
@@ -334,7 +333,7 @@ class Registrar:
             if result.last is None:
                 raise ConflictError
 
-        await self._writes.run((), attempt)
+        await self._registry.run_write((), attempt)
 
     async def remove_superseded(self, node: str, service_id: str) -> None:
         """Removes the older services with an ID, as far as the client may."""
@@ -358,13 +357,13 @@ class Registrar:
 
         async def attempt() -> Instance | None:
             await self._view.settle()
-            entry = self._registry.catalog.entry(name)
+            entry = self._registry.entry(name)
             before = entry.instance if entry is not None else None
             if before is not None and (after := derive(before)) is not before:
                 await self._put(after, before, renewed, moved)
             return before
 
-        return await self._writes.run((instance_key(name),), attempt)
+        return await self._registry.run_write((instance_key(name),), attempt)
 
     async def _put(
         self,
@@ -381,8 +380,8 @@ class Registrar:
         `new` was derived from the catalog, so a concurrent change raises `ConflictError`. New
         leases then remain, because the retry needs them, and so may the competing write.
         """
-        permit_key(self._member, instance_key(new.name))
-        revision = self._registry.catalog.revision_of(new.name)
+        self._access.permit_change(instance_key(new.name))
+        revision = self._registry.revision_of(new.name)
         node = node_of(new)
         own = {each.id: each for each in leased_checks(new)}
         try:
@@ -430,11 +429,11 @@ class Registrar:
             await self._revoke_checks(last.instance)
             return True
 
-        return await self._writes.run((_id_key("service", node, service_id),), attempt)
+        return await self._registry.run_write((_id_key("service", node, service_id),), attempt)
 
     async def override_tags(self, name: InstanceName, requested: Instance) -> None:
         """Applies a catalog write to a service from a definition file."""
-        permit_key(self._member, instance_key(name))
+        self._access.permit_change(instance_key(name))
         await self.catch_up()
         await self._amend(name, partial(with_overridden_tags, requested))
 
@@ -444,7 +443,7 @@ class Registrar:
         await self.catch_up()
         if not service_id:
             self.authorizer.require("node", node)
-            permit_key(self._member, node_key(node))
+            self._access.permit_change(node_key(node))
         for entry in self._view.on_node(node):
             id_ = service_id_of(entry.valid_instance)
             is_replaced_copy = service_id == id_ and is_consul_copy(entry.valid_instance)
@@ -464,9 +463,7 @@ class Registrar:
                 if result.last is None:
                     return
                 await self._revoke_checks(entry.instance)
-        last = await self._keys.change(
-            node.name, lambda before: None if before is node else before, self._registry
-        )
+        last = await self._keys.change(node.name, lambda before: None if before is node else before)
         for each in node.checks if last is node else ():
             if each.definition.id != ALIVE:  # It has a lease only if the agent has just returned.
                 await self._keys.revoke_check(node.name, each.definition.id)
@@ -590,16 +587,16 @@ class Registrar:
     async def _remove_node(self, node: str) -> None:
         for each in self._view.node_or_default(node).checks:
             await self._keys.revoke_check(node, each.definition.id)
-        await self._keys.change(node, lambda _before: None, self._registry)
+        await self._keys.change(node, lambda _before: None)
 
     def _permit_deregistering(self, node: str) -> None:
         """Raises unless the client may remove everything on a node, so that a denied request
         removes nothing."""
         self.authorizer.require("node", node)
         if node in self._keys.nodes:
-            permit_key(self._member, node_key(node))
+            self._access.permit_change(node_key(node))
         for entry in self._view.on_node(node):
-            permit_key(self._member, instance_key(entry.name))
+            self._access.permit_change(instance_key(entry.name))
 
     async def set_node_maintenance(self, node: str, reason: str | None) -> None:
         """Enables maintenance mode for a node and its services, or disables it if `reason` is
@@ -626,7 +623,7 @@ class Registrar:
 
     async def _change_record(self, name: str, change: NodeUpdate) -> ConsulNode | None:
         return await write_or_shorten(
-            partial(self._keys.change, name, registry=self._registry),
+            partial(self._keys.change, name),
             change,
             lambda _: lambda before: (after := change(before)) and after.with_short_output(),
         )
@@ -647,12 +644,12 @@ class Registrar:
 
         async def is_outdated() -> bool:
             await self._keys.refresh()
-            entry = self._registry.catalog.entry(instance.name)
+            entry = self._registry.entry(instance.name)
             current = entry.instance if entry is not None else None
             return current is not None and apply(current, 0) is not current
 
         if await is_outdated():
-            await self._writes.run((_id_key("node state", name, instance.id),), attempt)
+            await self._registry.run_write((_id_key("node state", name, instance.id),), attempt)
 
     async def _amend(
         self,
@@ -681,7 +678,7 @@ class Registrar:
         service does not exist."""
         keys = [_id_key("check", node, check_request.definition.id)]
         keys += [_id_key("service", node, service_id)] if service_id else []
-        return await self._writes.run(
+        return await self._registry.run_write(
             keys, partial(self._add_check, node, service_id, check_request)
         )
 
@@ -760,7 +757,7 @@ class Registrar:
             inherited = {
                 each.definition.id: each.status for each in requests if each.definition.ttl_s
             }
-            last = await self._writes.run((), partial(attempt, owner, inherited))
+            last = await self._registry.run_write((), partial(attempt, owner, inherited))
             await self._view.settle()
             if any(_state_of(last, id_) and not self._owners_of(node, id_) for id_ in check_ids):
                 raise ConflictError
@@ -802,7 +799,7 @@ class Registrar:
         ]
         with self.keeping_alive(node, owners):
             await self.catch_up()
-            if await self._writes.run((_id_key("check", node, check_id),), attempt):
+            if await self._registry.run_write((_id_key("check", node, check_id),), attempt):
                 return True
         if check_id == MAINTENANCE and self._view.node_or_default(node).maintenance is not None:
             await self.set_node_maintenance(node, None)
@@ -860,7 +857,7 @@ class Registrar:
         with self.keeping_alive(node, (), (check_id,), status == "passing"):
             if not store_output:
                 await self.catch_up()
-            return await self._writes.run(
+            return await self._registry.run_write(
                 (_id_key("check", node, check_id),), attempt, concurrent=True
             )
 

@@ -9,7 +9,7 @@ Without the cached rows, `health-filter` takes 2.1 times the CPU time on a two-c
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import is_instance_visible
@@ -22,10 +22,12 @@ from kvstore.extensions.consul.model.services import service_id_of, tags_of
 from kvstore.model.fields import ServiceName
 from kvstore.model.instances import Instance
 from kvstore.model.routability import standby_rule
-from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_entries import CatalogEntry
 from kvstore.registry.response_cache import CacheSection
 from kvstore.store.statemachine.auth.acl import RuleSet
+
+if TYPE_CHECKING:
+    from kvstore.api.registry import RegistryApi
 
 _ROW_BUILDERS: Final[Mapping[str, Callable[[CatalogEntry, ConsulNode, str], dict[str, Any]]]] = {
     "health": health_row,
@@ -66,18 +68,20 @@ Match = tuple[_RenderedRow, Instance]
 class ServiceRenderer:
     """Builds the bodies of service lookups: `body(query, matches(query))`."""
 
-    def __init__(self, catalog: Catalog, view: ConsulView, datacenter: str) -> None:
-        self._catalog = catalog
+    def __init__(self, registry: RegistryApi, view: ConsulView, datacenter: str) -> None:
+        self._registry = registry
         self._view = view
         self._datacenter = datacenter
-        self._rows: CacheSection[dict[str, _RenderedRow]] = catalog.responses.section("consul_rows")
+        self._rows: CacheSection[dict[str, _RenderedRow]] = registry.responses.section(
+            "consul_rows"
+        )
         """Each service's rows by instance ID. They have no dependencies, because each is validated
         when it is used."""
 
     def matches(self, query: ServiceQuery) -> Iterator[Match | None]:
         """Yields a match or None for each instance. The caller may yield to the event loop between
         them."""
-        service = self._catalog.service(query.service)
+        service = self._registry.service(query.service)
         if service is None:
             return
         key = query.endpoint, query.service, query.pretty
@@ -109,7 +113,7 @@ class ServiceRenderer:
                 rendered = True
             yield row, instance
         # After a reload, the same revision may stand for different content.
-        if rendered and self._catalog.service(query.service) is service:
+        if rendered and self._registry.service(query.service) is service:
             size = sum([len(row.text) + limits.CACHED_ROW_BYTES for row in rows.values()])
             self._rows.put(key, rows, size, ())
 

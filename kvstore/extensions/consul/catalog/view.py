@@ -21,6 +21,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
+from kvstore.api.context import ExtensionContext
 from kvstore.extensions.consul.catalog.change_index import ChangeIndex, Topic
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
 from kvstore.extensions.consul.catalog.nodes import ConsulNode
@@ -40,9 +41,7 @@ from kvstore.extensions.consul.model.services import (
 )
 from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName
 from kvstore.model.instances import Instance
-from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_entries import CatalogEntry, Delta
-from kvstore.store.member.member import Member as MemberRecord
 
 SERVICES: Final[Topic] = "services"
 """The service list's index advances whenever any instance is added, removed or changed, although
@@ -201,11 +200,11 @@ _NONE: Final = _NodeIndex()
 class ConsulView:
     """One member's Consul view of the registry."""
 
-    def __init__(self, member: MemberRecord, catalog: Catalog) -> None:
-        self._catalog = catalog
+    def __init__(self, context: ExtensionContext) -> None:
+        self._registry = context.registry
         self.change_index = ChangeIndex()
-        self._responses = catalog.responses
-        self.keys = NodeKeys(member, catalog, self._node_changed)
+        self._responses = context.registry.responses
+        self.keys = NodeKeys(context, self._node_changed)
         self._instances: dict[InstanceName, Instance] = {}
         """Each instance as of the last time it was indexed."""
         self._services: dict[str, _ServiceCounts] = {}
@@ -223,7 +222,7 @@ class ConsulView:
         """Instances with a TTL check or a deregistration timeout, for `checks.expiry`."""
         self.agent_managed: dict[InstanceName, None] = {}
         """Instances from definition files, to which `checks.expiry` applies their node's state."""
-        self._indexer = catalog.follow(
+        self._indexer = context.registry.follow(
             "consul services", self._apply, deferred=True, on_gap=self._advance_all
         )
         """It is deferred, because decoding an instance with much metadata is slow."""
@@ -328,7 +327,7 @@ class ConsulView:
         return [entry for entry in entries if entry is not None]
 
     def _entry(self, name: InstanceName) -> CatalogEntry | None:
-        entry = self._catalog.entry(name)
+        entry = self._registry.entry(name)
         return entry if entry is not None and entry.instance is not None else None
 
     # ---- indexing ------------------------------------------------------------------------
@@ -341,7 +340,7 @@ class ConsulView:
 
     def _advance_all(self) -> None:
         """A client may have seen a state of the gap on another member, and must not block on it."""
-        self.change_index.advance_all(self._catalog.revision)
+        self.change_index.advance_all(self._registry.revision)
 
     def _index(self, name: InstanceName, entry: CatalogEntry | None, revision: int) -> None:
         """Updates the indexes for one instance and advances the affected topics."""

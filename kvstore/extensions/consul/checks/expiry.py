@@ -19,7 +19,7 @@ import logging
 from collections.abc import Iterable
 from functools import partial
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.tasks import wait_event
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
@@ -36,27 +36,25 @@ from kvstore.extensions.consul.checks.states import (
 )
 from kvstore.extensions.consul.model.instance_data import node_of
 from kvstore.extensions.consul.sessions.checks import SessionChecks
-from kvstore.extensions.consul.storage import Leases
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.instances import Instance
 from kvstore.model.names import ValidationError
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog_entries import CatalogEntry
 from kvstore.registry.lifecycle import CRITICAL_TOO_LONG
-from kvstore.store.member.maintenance.cleanup import Ages, earliest_clock_ms
 from kvstore.store.statemachine.auth.principal import MEMBER
 
 _LOG = logging.getLogger(__name__)
 
 
-async def run_without_api(context: Unconverted) -> None:
+async def run_without_api(context: ExtensionContext) -> None:
     """Expires checks, and invalidates the sessions that depend on them, until canceled."""
-    view = ConsulView(context.member, context.registry.catalog)
+    view = ConsulView(context)
     reaper = CheckReaper(context, view, Registrar(context, view), has_api=False)
-    sessions = SessionChecks(context, view, Leases(context.member))
+    sessions = SessionChecks(context, view)
     view.start()
     try:
-        async with context.member.supervisor.scope("consul") as supervisor:
+        async with context.member.task_scope("consul") as supervisor:
             supervisor.start("nodes", view.keys.run)
             supervisor.start("checks", reaper.run)
             supervisor.start("sessions", sessions.run)
@@ -69,7 +67,11 @@ class CheckReaper:
     """Background task that expires checks on one member."""
 
     def __init__(
-        self, context: Unconverted, view: ConsulView, registrar: Registrar, has_api: bool = True
+        self,
+        context: ExtensionContext,
+        view: ConsulView,
+        registrar: Registrar,
+        has_api: bool = True,
     ) -> None:
         self._has_api = has_api
         """Only members with the API fail nodes. While they are all down, no local agent can send
@@ -79,7 +81,7 @@ class CheckReaper:
         self._view = view
         self._keys = view.keys
         self._registrar = registrar
-        self._ages = CriticalTimer(context.member)
+        self._ages = context.member.ages()
         self._missing: set[tuple[str, str]] = set()
         """Checks that had no lease in the previous sweep. One miss is not enough, because this
         member may not yet have seen a new service's lease."""
@@ -122,10 +124,10 @@ class CheckReaper:
                 await self._registrar.remove_abandoned(node)
         missing = set()
         async for name in time_sliced(list(self._view.timed)):
-            entry = self._registry.catalog.entry(name)
+            entry = self._registry.entry(name)
             if entry is None or entry.instance is None:
                 continue
-            if self._ages.is_overdue(entry.instance):
+            if self._is_overdue(entry.instance):
                 await self._registry.deregister(name, CRITICAL_TOO_LONG, only_at=entry.revision)
                 continue
             expired = self._expired_checks(entry.instance)
@@ -140,7 +142,7 @@ class CheckReaper:
         """Applies node checks and node maintenance to services from definition files. Agents
         register these through the registry API, which knows nothing about nodes."""
         async for name in time_sliced(list(self._view.agent_managed)):
-            entry = self._registry.catalog.entry(name)
+            entry = self._registry.entry(name)
             instance = entry.instance if entry is not None else None
             if instance is not None and self._view.differs_from_node(instance):
                 await self._registrar.apply_node_state(instance, node_of(instance))
@@ -193,17 +195,13 @@ class CheckReaper:
             return False
         due_ms = check.since_ms + limits.FAILED_AGENT_S * 1000
         return self._ages.age_s(node.name, check.since_ms) > limits.FAILED_AGENT_S or (
-            due_ms < self._member.wall_ms() and due_ms < await earliest_clock_ms(self._member)
+            due_ms < self._member.wall_ms() and due_ms < await self._member.earliest_wall_ms()
         )
 
-
-class CriticalTimer(Ages):
-    """Tracks how long checks have been critical, as observed by one member."""
-
-    def is_overdue(self, instance: Instance) -> bool:
+    def _is_overdue(self, instance: Instance) -> bool:
         """Returns whether a check has been critical for longer than its deregistration timeout."""
         return any(
-            self.age_s((instance.name, check.id), since_ms) > check.after_s
+            self._ages.age_s((instance.name, check.id), since_ms) > check.after_s
             for check in definitions_of(instance)
             if check.after_s and (since_ms := critical_since_ms(instance, check)) is not None
         )

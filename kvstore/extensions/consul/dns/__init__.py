@@ -10,7 +10,6 @@ from contextlib import asynccontextmanager
 
 from kvstore.api.context import ExtensionContext
 from kvstore.api.dns_names import DnsNames
-from kvstore.api.unconverted import Unconverted
 from kvstore.extensions.consul.dns.answers import ConsulAnswerBuilder
 from kvstore.extensions.consul.dns.other_datacenters import RemoteAnswerBuilder
 from kvstore.extensions.consul.dns.prepared_queries import PreparedQueries
@@ -29,19 +28,16 @@ def add_zone(names: DnsNames, remotes: Iterable[str] = ()) -> None:
 @asynccontextmanager
 async def serving_names(names: DnsNames, context: ExtensionContext) -> AsyncIterator[None]:
     """Adds these names to a DNS server, and keeps their sources up to date."""
-    old = Unconverted(context)
-    queries = PreparedQueries(old.member, old.registry.catalog, context.member.host)
+    member = context.member
+    queries = PreparedQueries(context.store, context.registry, member.host)
     names.use_queries(queries)
-    cache = None
-    if datacenters := context.member.shared(Datacenters):
-        cache = RemoteCache(datacenters.remotes, names.run_job, names.spend)
-        context.member.metrics.register(cache)
-        may_read = names.catalog.may_read
-        names.use_remote(RemoteAnswerBuilder(names.settings, datacenters, cache, may_read))
-    add_zone(names, () if cache is None else cache.remotes)
-    async with context.member.running("prepared queries", queries.run):
-        try:
-            yield
-        finally:
-            if cache is not None:
-                cache.stop()
+    async with member.task_scope("consul dns") as supervisor:
+        supervisor.start("prepared queries", queries.run)
+        cache = None
+        if datacenters := member.shared(Datacenters):
+            cache = RemoteCache(datacenters.remotes, supervisor, names.run_job, names.spend)
+            member.metrics.register(cache)
+            may_read = names.catalog.may_read
+            names.use_remote(RemoteAnswerBuilder(names.settings, datacenters, cache, may_read))
+        add_zone(names, () if cache is None else cache.remotes)
+        yield

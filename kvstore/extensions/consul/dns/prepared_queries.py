@@ -7,7 +7,7 @@ also served from memory.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvstore.base.network.origins import address_of
 from kvstore.base.parsing.go_values import as_object, json_object
@@ -35,23 +35,25 @@ from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.foreign_names import label_of
 from kvstore.model.instances import Instance
 from kvstore.model.names import NODES_PREFIX
-from kvstore.registry.catalog import Catalog
 from kvstore.store.member.indexes.key_change import KeyChange
-from kvstore.store.member.member import Member
+
+if TYPE_CHECKING:
+    from kvstore.api.registry import RegistryApi
+    from kvstore.api.store import StoreApi
 
 
 class PreparedQueries:
     """One member's copy of the prepared queries. It is DNS's `QuerySource`. The caller must start
     `run`."""
 
-    def __init__(self, member: Member, catalog: Catalog, host: str = "") -> None:
+    def __init__(self, store: StoreApi, registry: RegistryApi, host: str = "") -> None:
         """`host` is the node name used for clients on this host."""
-        self._catalog = catalog
+        self._registry = registry
         self._host = host or "127.0.0.1"
         self._queries: dict[bytes, Query] = {}
         self.version = 0
         """Incremented whenever a prepared query changes. 0 until the initial load."""
-        self._indexer = member.kv.follow(
+        self._indexer = store.follow(
             "consul prepared queries", (QUERIES,), self._apply, on_ready=self._advance_version
         )
 
@@ -92,7 +94,7 @@ class PreparedQueries:
         return parsed._replace(
             service=ServiceName(DEFAULT_NAMESPACE, label_of(service_name)),
             original_name=service_name,
-            query=QueryExecution(query, near, self._catalog.table(NODES_PREFIX).by_name),
+            query=QueryExecution(query, near, self._registry.table(NODES_PREFIX).by_name),
         )
 
     def add_dependencies(self, answer: DnsAnswer, parsed: ParsedName) -> None:

@@ -29,6 +29,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from http import HTTPStatus
 from itertools import count
 from typing import Any, Final, NamedTuple
@@ -39,6 +40,7 @@ from prometheus_client.registry import Collector
 
 from kvstore.base.metrics import by_label
 from kvstore.base.parsing.go_values import as_object
+from kvstore.base.supervisor import Supervisor
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.dns.prepared_queries import NODE_META
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter, has_leader
@@ -89,7 +91,6 @@ class RemoteService:
     version: int = field(default_factory=lambda: next(_versions))
     """Changes whenever answers built from this entry may change."""
     used_at: float = 0.0
-    task: asyncio.Task[None] | None = None
 
     def current_version(self) -> int:
         """Returns `version`, and marks the entry as recently used."""
@@ -111,15 +112,20 @@ class RemoteService:
 
 
 class RemoteCache(Collector):
-    """One member's cache of remote services. Look up entries with `lookup`, and call `stop` at
-    shutdown."""
+    """One member's cache of remote services. Look up entries with `lookup`."""
 
     def __init__(
-        self, remotes: Mapping[str, RemoteDatacenter], run: Run, spend: Callable[[float], None]
+        self,
+        remotes: Mapping[str, RemoteDatacenter],
+        supervisor: Supervisor,
+        run: Run,
+        spend: Callable[[float], None],
     ) -> None:
-        """`run` executes a long job in steps, and `spend` charges time to the DNS budget."""
+        """`supervisor` runs the watches. `run` executes a long job in steps, and `spend` charges
+        time to the DNS budget."""
         self.remotes = {name.lower(): remote for name, remote in remotes.items()}
         """Remote datacenters by DNS label."""
+        self._supervisor = supervisor
         self._run = run
         self._spend = spend
         self._entries: dict[tuple[str, ServiceName, bool], RemoteService] = {}
@@ -159,9 +165,9 @@ class RemoteCache(Collector):
                 return entry
             self._entries[key] = entry
             self._spend(limits.REMOTE_LOOKUP_COST_S)
-            loop = asyncio.get_running_loop()
-            entry.task = loop.create_task(self._watch(entry))
-            loop.call_later(limits.REMOTE_FIRST_WAIT_S, self._wake, entry)
+            # A watch that fails evicts its entry, so the next query starts another.
+            self._supervisor.start_once("remote services", partial(self._watch, entry))
+            asyncio.get_running_loop().call_later(limits.REMOTE_FIRST_WAIT_S, self._wake, entry)
         entry.used_at = asyncio.get_running_loop().time()
         return entry
 
@@ -175,13 +181,6 @@ class RemoteCache(Collector):
     def is_full(self) -> bool:
         """Whether the limit on waiting queries has been reached."""
         return self._waiting >= limits.REMOTE_WAITING_MAX
-
-    def stop(self) -> None:
-        """Cancels all watches and clears the cache."""
-        for entry in list(self._entries.values()):
-            if entry.task is not None:
-                entry.task.cancel()
-        self._entries.clear()
 
     # ---- watching a service --------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.base.tasks import shielded
+from kvstore.base.supervisor import Supervisor
 from kvstore.extensions.consul.federation.credentials import TlsContextLoader, load_token
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.limits import MEASURE_INTERVAL_S
@@ -21,15 +21,14 @@ class Datacenters(Collector):
     """All configured remote datacenters. Call `open` at startup and `close` at shutdown. Requests
     are sent only on demand."""
 
-    def __init__(self, settings: DatacentersSettings) -> None:
+    def __init__(self, settings: DatacentersSettings, supervisor: Supervisor) -> None:
+        """`supervisor` runs the measurements and probes, and `close` stops it."""
+        self._supervisor = supervisor
         self._settings = settings
         self._tls_contexts = TlsContextLoader(settings.ca_file)
-        self._uses_tls = any(
-            url.startswith("https:") for urls in settings.urls.values() for url in urls
-        )
         self.remotes = {
             name: RemoteDatacenter(
-                name, urls, self._tls_contexts, settings.token_files.get(name, "")
+                name, urls, self._tls_contexts, supervisor, settings.token_files.get(name, "")
             )
             for name, urls in settings.urls.items()
         }
@@ -37,16 +36,9 @@ class Datacenters(Collector):
         self._measured_at = -math.inf
         self._measuring: asyncio.Task[None] | None = None
 
-    def check_files(self) -> None:
-        """Reads the CA and token files without an event loop. Raises `UnusableFileError`."""
-        if self._uses_tls and self._settings.ca_file:
-            self._tls_contexts.load()
-        for path in self._settings.token_files.values():
-            load_token(path)
-
     async def open(self) -> None:
         """Loads the configured CA and token files. Raises `UnusableFileError`."""
-        if self._uses_tls:
+        if self._settings.uses_tls:
             await self._tls_contexts.context()
         for remote in self.remotes.values():
             await remote.token()
@@ -57,9 +49,7 @@ class Datacenters(Collector):
         """Closes all connections. In-flight requests fail with an error."""
         for remote in self.remotes.values():
             remote.close()
-        if self._measuring is not None:
-            self._measuring.cancel()
-            await asyncio.wait((self._measuring,))
+        await self._supervisor.stop()
 
     # ---- by distance -----------------------------------------------------------------------
 
@@ -82,13 +72,13 @@ class Datacenters(Collector):
         """Returns the names of all datacenters, the local one first and then by round-trip time."""
         self._measure()
         if self._measuring is not None and self._measured_at == -math.inf:
-            await shielded(self._measuring)
+            await asyncio.wait((self._measuring,))
         return [self._settings.own, *(each.name for each in self.nearest())]
 
     def _measure(self) -> None:
-        loop = asyncio.get_running_loop()
-        if self._measuring is None and loop.time() > self._measured_at + MEASURE_INTERVAL_S:
-            self._measuring = loop.create_task(self._measure_all())
+        is_due = asyncio.get_running_loop().time() > self._measured_at + MEASURE_INTERVAL_S
+        if is_due and self._measuring is None:
+            self._measuring = self._supervisor.start_once("round trips", self._measure_all)
 
     async def _measure_all(self) -> None:
         try:
@@ -141,3 +131,16 @@ class DatacentersSettings:
     """CA bundle for verifying remote servers. If empty, the host's CAs are used."""
     token_files: Mapping[str, str] = field(default_factory=dict)
     """Files with the token that DNS lookups send, by datacenter."""
+
+    @property
+    def uses_tls(self) -> bool:
+        """Whether any URL has TLS."""
+        return any(url.startswith("https:") for urls in self.urls.values() for url in urls)
+
+
+def check_files(settings: DatacentersSettings) -> None:
+    """Reads the CA and token files without an event loop. Raises `UnusableFileError`."""
+    if settings.uses_tls and settings.ca_file:
+        TlsContextLoader(settings.ca_file).load()
+    for path in settings.token_files.values():
+        load_token(path)

@@ -20,6 +20,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from kvstore.base.network.name_lookups import connect_async
+from kvstore.base.supervisor import Supervisor
 from kvstore.extensions.consul.federation.connection import Connection
 from kvstore.extensions.consul.federation.credentials import TlsContextLoader, read_token
 from kvstore.extensions.consul.limits import (
@@ -65,7 +66,12 @@ class RemoteDatacenter:
     """A remote datacenter. Send requests with `request`, and call `close` at shutdown."""
 
     def __init__(
-        self, name: str, urls: Sequence[str], tls_contexts: TlsContextLoader, token_file: str = ""
+        self,
+        name: str,
+        urls: Sequence[str],
+        tls_contexts: TlsContextLoader,
+        supervisor: Supervisor,
+        token_file: str = "",
     ) -> None:
         self.name = name
         self.round_trip_s: float | None = None
@@ -75,11 +81,12 @@ class RemoteDatacenter:
         self._servers = [_Server(url) for url in urls]
         """Ordered with the most recently failed server last."""
         self._tls_contexts = tls_contexts
+        self._supervisor = supervisor
         self._token_file = token_file
         self._open: set[Connection] = set()
         self.is_unreachable = False
         """Whether the last request failed on every server."""
-        self._probe_task: asyncio.Task[None] | None = None
+        self._is_probing = False
         self._probed_at = -math.inf
         self._closed = False
 
@@ -117,13 +124,9 @@ class RemoteDatacenter:
 
     def probe_soon(self) -> None:
         """Starts a background probe of an unreachable datacenter, unless one ran recently."""
-        if (
-            self._probe_task is None
-            and _now() > self._probed_at + PROBE_INTERVAL_S
-            and not self._closed
-        ):
-            self._probed_at = _now()
-            self._probe_task = asyncio.get_running_loop().create_task(self._probe())
+        if not self._is_probing and _now() > self._probed_at + PROBE_INTERVAL_S:
+            self._is_probing, self._probed_at = True, _now()
+            self._supervisor.start_once("probes", self._probe)
 
     async def _probe(self) -> None:
         try:
@@ -132,7 +135,7 @@ class RemoteDatacenter:
         except DatacenterUnreachableError:
             pass  # already counted in the metrics
         finally:
-            self._probe_task = None
+            self._is_probing = False
 
     async def token(self) -> str:
         """Returns the token for this member's own requests, or "". Raises `UnusableFileError`."""
@@ -141,8 +144,6 @@ class RemoteDatacenter:
     def close(self) -> None:
         """Closes all connections. In-flight requests fail with an error."""
         self._closed = True
-        if self._probe_task is not None:
-            self._probe_task.cancel()
         for connection in list(self._open):
             connection.close()
 

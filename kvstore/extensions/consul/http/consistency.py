@@ -8,26 +8,29 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
+from kvstore.api.context import ExtensionContext
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.frontends.http.wait import Subscribe, Unsubscribe, Wait, Wake
-from kvstore.store.member.member import Member
+
+if TYPE_CHECKING:
+    from kvstore.api.member import MemberApi
 
 NO_CLUSTER_LEADER: Final = "No cluster leader"
 """Consul's error for a read without a leader, which clients recognize."""
 
 
-def may_be_stale(member: Member, max_stale_s: float) -> bool:
+def may_be_stale(member: MemberApi, max_stale_s: float) -> bool:
     """Returns whether a read with this `ConsulRequest.max_stale_s` may skip the leader now."""
-    return max_stale_s > 0 and member.cluster.out_of_contact_s <= max_stale_s
+    return max_stale_s > 0 and member.out_of_contact_s <= max_stale_s
 
 
-async def confirm_read(member: Member, req: ConsulRequest) -> None:
+async def confirm_read(context: ExtensionContext, req: ConsulRequest) -> None:
     """Waits until the member's state is as current as the request demands. Raises EtcdError."""
-    if not may_be_stale(member, req.max_stale_s):
-        await member.linearize()
+    if not may_be_stale(context.member, req.max_stale_s):
+        await context.store.linearize()
 
 
 class BlockedReads:
@@ -37,8 +40,9 @@ class BlockedReads:
     this member for their whole wait time.
     """
 
-    def __init__(self, member: Member) -> None:
-        self._member = member
+    def __init__(self, context: ExtensionContext) -> None:
+        self._member = context.member
+        self._store = context.store
         self._blocked: dict[Wake, float] = {}
         """The function that ends each wait, and the `max_stale_s` of its queries."""
 
@@ -58,10 +62,10 @@ class BlockedReads:
     async def run(self) -> None:
         """Probes the leader once per election timeout while queries are blocked."""
         while True:
-            await asyncio.sleep(self._member.cluster.timing.election_s)
+            await asyncio.sleep(self._member.election_s)
             try:
                 if self._blocked:
-                    await self._member.linearize()
+                    await self._store.linearize()
             except EtcdError as error:
                 detach(error)
                 for wake, max_stale_s in self._blocked.items():

@@ -11,7 +11,7 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import unquote
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.audit_notes import note
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.federation.connection import BadResponseError, Connection
@@ -52,9 +52,9 @@ class WrongDatacenterError(Exception):
 class DatacenterForwarder:
     """Forwards requests to other datacenters."""
 
-    def __init__(self, context: Unconverted) -> None:
-        self._own = context.datacenter
-        self._datacenters = context.parts.get(Datacenters)
+    def __init__(self, context: ExtensionContext) -> None:
+        self._own = context.member.datacenter
+        self._datacenters = context.member.shared(Datacenters)
         self._remotes: Mapping[str, RemoteDatacenter] = (
             self._datacenters.remotes if self._datacenters is not None else {}
         )

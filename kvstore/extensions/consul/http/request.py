@@ -8,9 +8,8 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from http import HTTPStatus
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.api.unconverted import Unconverted
 from kvstore.base.audit_notes import note_body
 from kvstore.base.memory import SMALL_BYTES
 from kvstore.base.network.origins import address_of
@@ -18,7 +17,6 @@ from kvstore.base.parsing import fast_json
 from kvstore.base.parsing.go_values import BadValueError, parse_duration
 from kvstore.extensions.consul import limits
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.bodies import (
     PARSE_INLINE_BYTES,
     BodyTooLargeError,
@@ -33,6 +31,10 @@ from kvstore.frontends.http.time_slicing import run_sliced
 from kvstore.frontends.http.wait import Subscribe, Wait
 from kvstore.store.statemachine.auth.permissions import UserPermissions
 from kvstore.store.statemachine.jobs import Job
+
+if TYPE_CHECKING:
+    from kvstore.api.access import AccessApi
+    from kvstore.api.member import MemberApi
 
 _DECODE_FAILED: Final = "Request decode failed"
 _LONG_FIELDS: Final = frozenset(
@@ -114,10 +116,10 @@ class ConsulRequest:
         is_authorized = self.request.is_authorized
         return is_authorized is not None and is_authorized()
 
-    async def authenticate(self, authenticator: HttpAuthenticator) -> None:
+    async def authenticate(self, access: AccessApi) -> None:
         """Verifies the token and sets `permissions`. A handler repeats this after a long wait,
         during which the token may have expired."""
-        self.permissions = await authenticator.authenticate(self.request, self.token, acl=True)
+        self.permissions = await access.authenticate(self.request, self.token, acl=True)
 
     # ---- parameters ------------------------------------------------------------------------
 
@@ -256,9 +258,9 @@ def _with_jitter(seconds: float) -> float:
     return seconds * (1 + random.random() / limits.WAIT_JITTER_DIVISOR)
 
 
-def agent_of(req: ConsulRequest, context: Unconverted) -> str:
+def agent_of(req: ConsulRequest, member: MemberApi) -> str:
     """Returns the name of the client's implicit agent node, which is the client's address."""
-    return req.client or context.host or "127.0.0.1"
+    return req.client or member.host or "127.0.0.1"
 
 
 def json_of(body: bytes, error_prefix: str = _DECODE_FAILED) -> Any:

@@ -7,7 +7,7 @@ import json
 from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache
 from http import HTTPStatus
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import orjson
 
@@ -27,7 +27,9 @@ from kvstore.frontends.http.response import (
     header_lines,
 )
 from kvstore.frontends.http.wait import Wait
-from kvstore.registry.service import RegistryService
+
+if TYPE_CHECKING:
+    from kvstore.api.member import MemberApi
 
 DENIED: Final = (
     "Permission denied: the token is missing or lacks the required permission. Send a token in "
@@ -110,31 +112,31 @@ _NEVER_IN_CONTACT_MS: Final = (2**63 - 1) // 10**6
 """The longest duration that Go clients can represent."""
 
 
-def last_contact_ms(registry: RegistryService) -> int:
+def last_contact_ms(member: MemberApi) -> int:
     """Returns for how long the member has been without a leader, which is 0 only if it has one.
 
     Clients such as Consul Template repeat a stale read in the default mode if this is too long.
     """
-    if registry.has_leader:
+    if member.leader_id:
         return 0
-    return max(1, int(min(registry.member.cluster.out_of_contact_s * 1000, _NEVER_IN_CONTACT_MS)))
+    return max(1, int(min(member.out_of_contact_s * 1000, _NEVER_IN_CONTACT_MS)))
 
 
-def leader_fields(registry: RegistryService) -> dict[str, int | bool]:
+def leader_fields(member: MemberApi) -> dict[str, int | bool]:
     """Returns the fields of a body that tell how stale it may be. Its durations are nanoseconds."""
-    contact_ms = last_contact_ms(registry)
+    contact_ms = last_contact_ms(member)
     return {"LastContact": contact_ms * 10**6, "KnownLeader": not contact_ms}
 
 
 def dependencies_of(
-    req: ConsulRequest, result: ConsulResult, registry: RegistryService, contact_ms: int
+    req: ConsulRequest, result: ConsulResult, member: MemberApi, contact_ms: int
 ) -> Dependencies | None:
     """Returns the dependencies of a response, or None if an identical request needs its handler."""
     is_current = result.is_current
     if is_current is None or (req.index and (result.index or 0) <= req.index):
         return None
     return Dependencies(
-        lambda: last_contact_ms(registry) == contact_ms and is_current(), result.barrier
+        lambda: last_contact_ms(member) == contact_ms and is_current(), result.barrier
     )
 
 

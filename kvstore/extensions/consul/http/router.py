@@ -15,13 +15,14 @@ from http import HTTPStatus
 from typing import Final, Protocol
 from urllib.parse import unquote
 
+from kvstore.api.access import AccessApi
 from kvstore.api.authenticated_api import (
     Access,
     AuthenticatedApi,
     AuthenticatedRequest,
     Route,
 )
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.errors import LEADER_CHANGED, TIMEOUT, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import SECRET_HEADER, NameReservedError
@@ -43,7 +44,7 @@ from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response, text_response
 from kvstore.frontends.http.wait import Wait
 from kvstore.model.names import ValidationError
-from kvstore.registry.service import RegistryService
+from kvstore.registry.authorization import PRINCIPAL
 
 Routes = Mapping[tuple[str, str], Handler]
 """Handlers by method and path, such as ("GET", "catalog/services") and ("GET",
@@ -65,13 +66,12 @@ class Router(AuthenticatedApi):
     """Dispatches requests to handlers and builds the responses."""
 
     def __init__(
-        self, context: Unconverted, groups: Iterable[RouteGroup], blocked_reads: BlockedReads
+        self, context: ExtensionContext, groups: Iterable[RouteGroup], blocked_reads: BlockedReads
     ) -> None:
-        super().__init__(context.new)
-        self._authenticator = context.authenticator
+        super().__init__(context)
         self._member = context.member
-        self._require_user = context.authenticator.require_user
-        self._registry: RegistryService = context.registry
+        self._store = context.store
+        self._require_user = partial(_require_user, context.access)
         self._forwarder = DatacenterForwarder(context)
         self._blocked_reads = blocked_reads
         self._exact: dict[str, dict[str, Handler]] = {}
@@ -105,13 +105,13 @@ class Router(AuthenticatedApi):
                 api_error = to_api_error(error)
             case _:
                 return None
-        return error_response(api_error, denies=self._authenticator.enabled)
+        return error_response(api_error, denies=self._access.enabled)
 
     def _lacks_leader(self, request: Request, error: Exception) -> bool:
         """Returns whether a read has failed for lack of a leader. A write keeps its error, which
         tells whether it may have been applied."""
         is_unconfirmed = request.method == "GET" and error in (TIMEOUT, LEADER_CHANGED)
-        return is_unconfirmed and self._member.cluster.out_of_contact_s > 0
+        return is_unconfirmed and self._member.out_of_contact_s > 0
 
     def _requires_login(self) -> bool:
         return False  # ACL rules can allow anonymous clients to read and write
@@ -160,8 +160,8 @@ class Router(AuthenticatedApi):
         if is_foreign := req.index and await self._has_foreign_index(req):
             req.index = 0
             await asyncio.sleep(min(req.requested_wait_s(), limits.FOREIGN_INDEX_WAIT_S))
-            await req.authenticate(self._authenticator)
-        was_open = not self._authenticator.enabled
+            await req.authenticate(self._access)
+        was_open = not self._access.enabled
         result: ConsulResult | Wait | WrongDatacenterError
         try:
             result = await handler(req)
@@ -172,13 +172,13 @@ class Router(AuthenticatedApi):
             return self._blocked_reads.guard(result, req.max_stale_s) if needs_leader else result
         if not isinstance(result, ConsulResult):
             return await self._forwarder.forward_to_named(result, req)
-        denies = self._authenticator.enabled
+        denies = self._access.enabled
         if was_open and denies and request.method == "GET" and not req.index:
             return await self._respond(request)  # its token was ignored, so lists would be empty
-        contact_ms = last_contact_ms(self._registry)
+        contact_ms = last_contact_ms(self._member)
         response = await respond(req, result, contact_ms=contact_ms, denies=denies)
         if request.is_repeated and not is_foreign:
-            response.dependencies = dependencies_of(req, result, self._registry, contact_ms)
+            response.dependencies = dependencies_of(req, result, self._member, contact_ms)
         return response
 
     async def _has_foreign_index(self, req: ConsulRequest) -> bool:
@@ -189,12 +189,12 @@ class Router(AuthenticatedApi):
             return False
         # Without a leader, this fails. The member could otherwise only block on an index that may
         # never be reached, or return an older result than the client has.
-        await self._member.linearize()
+        await self._store.linearize()
         return self._is_ahead(req)
 
     def _is_ahead(self, req: ConsulRequest) -> bool:
-        member, is_acl = self._member, req.request.path.startswith("/v1/acl/")
-        return req.index > (member.users.state.acl.revision if is_acl else member.revision)
+        is_acl = req.request.path.startswith("/v1/acl/")
+        return req.index > (self._access.state.acl.revision if is_acl else self._store.revision)
 
     def _find(self, path: str) -> tuple[dict[str, Handler], str]:
         """Returns the path's handlers by method, and the name that follows the route."""
@@ -219,3 +219,7 @@ class Router(AuthenticatedApi):
         req.parse_consistency()
         if req.text("dc") and not self._forwarder.knows(req.text("dc")):
             raise ApiError(HTTPStatus.INTERNAL_SERVER_ERROR, "No path to datacenter")
+
+
+def _require_user(access: AccessApi) -> None:
+    access.require_user(PRINCIPAL.get())

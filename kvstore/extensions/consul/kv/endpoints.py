@@ -32,8 +32,8 @@ request that does not reveal its origin."""
 class KvEndpoints:
     """Endpoints that read, write and delete keys."""
 
-    def __init__(self, store: KeyStore, watches: KeyWatches) -> None:
-        self._store = store
+    def __init__(self, key_store: KeyStore, watches: KeyWatches) -> None:
+        self._key_store = key_store
         self._watches = watches
         self.routes = {
             ("GET", "kv/"): self.get,
@@ -61,23 +61,23 @@ class KvEndpoints:
             revision, result = await self._read(req, key)
             return self._watches.repeatable(req, revision, result)
         if not tree:
-            self._store.permit(key)
-        scope = self._store.scope(key, tree=tree)
+            self._key_store.permit(key)
+        scope = self._key_store.scope(key, tree=tree)
         return await self._watches.blocking_query(req, scope, partial(self._read, req, key))
 
     async def _read(self, req: ConsulRequest, key: bytes) -> RevisionedResult:
-        store = self._store
+        key_store = self._key_store
         if req.has("keys"):
             return await self._names(req, key)
         if req.has("recurse"):
-            found = None if req.has("pretty") else await store.indexed_tree(key)
+            found = None if req.has("pretty") else await key_store.indexed_tree(key)
             return await self._tree(req, key) if found is None else found
-        store.permit(key)
-        found = None if req.has("pretty") or req.has("raw") else store.indexed_key(key)
+        key_store.permit(key)
+        found = None if req.has("pretty") or req.has("raw") else key_store.indexed_key(key)
         return await self._one(req, key) if found is None else found
 
     async def _one(self, req: ConsulRequest, key: bytes) -> RevisionedResult:
-        revision, entries, is_current = await self._store.key(key)
+        revision, entries, is_current = await self._key_store.key(key)
         if not entries:
             return revision, MISSING
         (entry,) = entries
@@ -91,7 +91,7 @@ class KvEndpoints:
 
     async def _tree(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
         meter, pretty = result_meter(), req.has("pretty")
-        revision, entries, _ = await self._store.tree(prefix, meter)
+        revision, entries, _ = await self._key_store.tree(prefix, meter)
         if not entries:
             return revision, MISSING
         rows = [json_item(each.to_json(), pretty=pretty) async for each in time_sliced(entries)]
@@ -102,7 +102,7 @@ class KvEndpoints:
 
     async def _names(self, req: ConsulRequest, prefix: bytes) -> RevisionedResult:
         separator = bytes_of(req.text("separator") or req.text("seperator"))
-        revision, keys = await self._store.names(prefix, separator)
+        revision, keys = await self._key_store.names(prefix, separator)
         if not keys and prefix:
             return revision, MISSING
         size = sum(len(each) for each in keys)
@@ -155,7 +155,7 @@ class KvEndpoints:
 
     async def _change(self, req: ConsulRequest, operation: KvOperation) -> ConsulResult:
         """Runs an operation and responds with `true`, or `false` if its precondition failed."""
-        _, outcome = await self._store.change((operation,))
+        _, outcome = await self._key_store.change((operation,))
         for _, error in outcome.errors:
             if isinstance(error, DeniedError):
                 raise ApiError(HTTPStatus.FORBIDDEN, str(error))

@@ -19,6 +19,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Sequence
 from typing import Final
 
+from kvstore.api.context import ExtensionContext
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.http.response import json_body
 from kvstore.extensions.consul.model.keys import (
@@ -31,7 +32,6 @@ from kvstore.extensions.consul.model.keys import (
 )
 from kvstore.extensions.consul.storage import read_values
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.store.member.member import Member
 from kvstore.store.statemachine.consul.records import DELAYS, LOCKS, SESSIONS
 from kvstore.store.statemachine.results import PUT, Change
 
@@ -101,10 +101,11 @@ _ABSENT: Final = KeyRow(b"", 0)
 class KeyIndex:
     """One member's index. All keys are those of the store. The caller must also call `run`."""
 
-    def __init__(self, member: Member, prefix: bytes) -> None:
-        self._member = member
+    def __init__(self, context: ExtensionContext, prefix: bytes) -> None:
+        self._member = context.member
+        self._store = context.store
         self._prefix = prefix
-        self._indexer = member.kv.follow_encoded(
+        self._indexer = context.store.follow_encoded(
             "consul keys",
             (prefix, NOTES, LOCKS, DELAYS, SESSIONS),
             self._apply,
@@ -143,8 +144,8 @@ class KeyIndex:
     async def read(self, keys: Sequence[bytes]) -> tuple[int, list[StoredValue | None]]:
         """Returns the member's revision and `values`, from the store if necessary."""
         if (values := self.values(keys)) is not None:
-            return self._member.revision, values
-        return await read_values(self._member, keys, stale=True)
+            return self._store.revision, values
+        return await read_values(self._store, keys, stale=True)
 
     def stored(self, key: bytes) -> StoredEntry | None:
         """Returns a Consul key, assembled from its value, its note and its lock."""

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvstore.extensions.consul.model.keys import NOTES, ROOT
-from kvstore.store.member.member import Member
+from kvstore.store.statemachine.auth.principal import MEMBER
 from kvstore.store.statemachine.command import BatchAction, BatchItem
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.reads.view import StateView
 
+if TYPE_CHECKING:
+    from kvstore.api.store import StoreApi
+
 _PAGE_KEYS: Final = 100
 
 
-async def delete_orphaned_notes(member: Member, kv_prefix: bytes) -> None:
+async def delete_orphaned_notes(store: StoreApi, kv_prefix: bytes) -> None:
     """Deletes each note once the value that it was written with has been compacted."""
     last: bytes | None = b""
     while last is not None:
         find = partial(_find_orphans, kv_prefix, last)
-        deletions, last = await member.kv.read_async(find, linearizable=False)
+        deletions, last = await store.read_async(find, linearizable=False)
         if deletions:
-            await member.kv.write_batch_async(deletions)
+            await store.write_batch(deletions, MEMBER)
 
 
 def _find_orphans(

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.audit_notes import CURRENT, note_change, note_error, note_kind
 from kvstore.base.protobuf_wire import bytes_field, int_field, varint
 from kvstore.base.result_meter import ResultMeter, reserve_for_task
@@ -68,13 +68,11 @@ from kvstore.extensions.consul.storage import (
     peek_values,
     quota_cost,
     read_pages,
-    read_ranges,
     result_meter,
     unchanged_since,
     write_encoded,
 )
 from kvstore.frontends.grpc.validation import put_cost
-from kvstore.frontends.http.authentication import HttpAuthenticator
 from kvstore.frontends.http.time_slicing import run_sliced, time_sliced
 from kvstore.pb.rpc_pb2 import (
     Compare,
@@ -83,8 +81,7 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.registry.authorization import PRINCIPAL
-from kvstore.registry.write_path import ConflictError, WritePath
-from kvstore.store.member.reads.metered_read import read_metered
+from kvstore.registry.write_path import ConflictError
 from kvstore.store.statemachine.auth.acl import Access
 from kvstore.store.statemachine.consul.records import DELAYS, LOCKS, SESSIONS, Session
 from kvstore.store.statemachine.jobs import Job, run
@@ -126,14 +123,15 @@ class ExtraOperations(Protocol):
 class KeyStore:
     """Access to Consul KV entries on one member."""
 
-    def __init__(self, context: Unconverted, delays: LockDelays) -> None:
+    def __init__(self, context: ExtensionContext, delays: LockDelays) -> None:
         self._member = context.member
-        self._writes: WritePath = context.registry.writes
-        self._authenticator: HttpAuthenticator = context.authenticator
+        self._store = context.store
+        self._registry = context.registry
+        self._access = context.access
         self._authorizer = Authorizer(context)
         self._prefix = kv_prefix(context)
         self._delays = delays
-        self.index = KeyIndex(context.member, self._prefix)
+        self.index = KeyIndex(context, self._prefix)
 
     # ---- reading ---------------------------------------------------------------------------
 
@@ -146,9 +144,8 @@ class KeyStore:
 
     def permit(self, key: bytes, *, tree: bool = False, writing: bool = False) -> None:
         """Raises unless the client may read the key or prefix and, with `writing`, write it."""
-        if not self._authenticator.enabled:
+        if not self._access.enabled:
             return
-        users = self._member.users
         if self._authorizer.rules is not None:
             if writing:
                 self._authorizer.require("key", key, Access.WRITE_PREFIX if tree else Access.WRITE)
@@ -157,13 +154,13 @@ class KeyStore:
         else:
             start = self._prefix + key
             end = prefix_end(start) if tree else b""
-            users.permit_range(PRINCIPAL.get(), start, end)
+            self._access.permit_read(PRINCIPAL.get(), start, end)
             if writing:
-                users.permit_writing(PRINCIPAL.get(), start, end)
+                self._access.permit_write(PRINCIPAL.get(), start, end)
 
     def _may_read(self, prefix: bytes = b"") -> Callable[[bytes], bool]:
         """Returns a test of whether the client may now read a store key under a Consul prefix."""
-        permissions, cut = self._authenticator.permissions(), len(self._prefix)
+        permissions, cut = self._access.current_permissions(), len(self._prefix)
         if permissions is None or (
             permissions.rules and permissions.rules.reads_all("key", prefix)
         ):
@@ -176,15 +173,15 @@ class KeyStore:
         if (row := index.row(stored_key)) is None:
             return None
         if not row.index:
-            return self._member.revision, MISSING
+            return self._store.revision, MISSING
         result = ConsulResult(body=b"".join([b"[", row.text, b"]"]), index=row.index)
         result.is_current = lambda: index.row(stored_key) is row
-        return self._member.revision, result
+        return self._store.revision, result
 
     async def indexed_tree(self, prefix: bytes, *, retries: int = 2) -> RevisionedResult | None:
         """Like `indexed_key`, for the readable keys with a prefix. Also returns None if they
         change faster than they are rendered."""
-        revision, keys = self._member.revision, self.index.under(self._prefix + prefix)
+        revision, keys = self._store.revision, self.index.under(self._prefix + prefix)
         texts: list[bytes] = []
         size, yield_at = 0, self.index.rendered_bytes + limits.PAGE_BYTES
         for key in keys or []:
@@ -197,7 +194,7 @@ class KeyStore:
                 yield_at = self.index.rendered_bytes + limits.PAGE_BYTES
         if keys is None:
             return None
-        if self._member.revision != revision:  # but most rows have now been rendered
+        if self._store.revision != revision:  # but most rows have now been rendered
             return await self.indexed_tree(prefix, retries=retries - 1) if retries else None
         if (may_read := self._may_read(prefix)) is not _ANY_KEY:
             pairs = time_sliced(zip(keys, texts, strict=True))
@@ -216,7 +213,7 @@ class KeyStore:
             return False
         self._note(operations, None, denied=False)
         if not stale:
-            await self._member.linearize()
+            await self._store.linearize()
         return True
 
     def indexed_reads(self, operations: Sequence[KvOperation]) -> list[bytes] | None:
@@ -254,7 +251,7 @@ class KeyStore:
 
     async def key(self, key: bytes) -> ReadResult:
         """Reads one key from the local state. The result is empty if it does not exist."""
-        parts, member = _parts(self._prefix, key), self._member
+        parts, store = _parts(self._prefix, key), self._store
         revision, values = await self.index.read(parts)
         self.permit(key)  # the read may have caught up with a change to users
         entry, versions = assemble_entry(key, *values).entry, _versions(values)
@@ -262,11 +259,11 @@ class KeyStore:
         def is_current() -> bool:
             nonlocal revision
             if (
-                member.revision != revision
-                and _versions(peek_values(member, parts) or []) == versions
+                store.revision != revision
+                and _versions(peek_values(store, parts) or []) == versions
             ):
-                revision = member.revision
-            return member.revision == revision
+                revision = store.revision
+            return store.revision == revision
 
         return ReadResult(revision, () if entry is None else (entry,), is_current)
 
@@ -280,12 +277,12 @@ class KeyStore:
         end after its first occurrence behind the prefix, and are distinct."""
         start, cut, may_read = self._prefix + prefix, len(self._prefix), self._may_read(prefix)
         if may_read is _ANY_KEY and (keys := self.index.under(start, separator)) is not None:
-            return self._member.revision, [each[cut:] for each in keys]
-        revision, keys = self._member.revision, self.index.under(start)
+            return self._store.revision, [each[cut:] for each in keys]
+        revision, keys = self._store.revision, self.index.under(start)
         if keys is None and separator:
             job = partial(_first_keys, start, separator, may_read)
-            revision, keys = await read_metered(
-                self._member.kv, job, copies=limits.RESULT_COPIES, linearizable=False
+            revision, keys = await self._store.read_async(
+                job, copies=limits.RESULT_COPIES, linearizable=False
             )
         if keys is None:
             meter = result_meter()
@@ -300,9 +297,9 @@ class KeyStore:
         return revision, names
 
     async def _keys(self, start: bytes, meter: ResultMeter) -> tuple[int, list[bytes]]:
-        revision = self._member.revision
+        revision = self._store.revision
         keys: list[bytes] = []
-        async for at, kvs in read_pages(self._member, start, meter, keys_only=True):
+        async for at, kvs in read_pages(self._store, start, meter, keys_only=True):
             revision = at
             keys += [kv.key for kv in kvs]
         return revision, keys
@@ -316,7 +313,7 @@ class KeyStore:
         locks: dict[bytes, StoredValue] = {}
         at = revision
         async for newest, kvs in read_pages(
-            self._member, self._prefix + prefix, meter, revision=revision
+            self._store, self._prefix + prefix, meter, revision=revision
         ):
             at = revision or newest
             if notes is None:
@@ -331,7 +328,7 @@ class KeyStore:
     async def _read_auxiliary(
         self, start: bytes, prefix: bytes, meter: ResultMeter, revision: int
     ) -> dict[bytes, StoredValue]:
-        pages = read_pages(self._member, start + prefix, meter, revision=revision)
+        pages = read_pages(self._store, start + prefix, meter, revision=revision)
         return {kv.key[len(start) :]: stored_value(kv) async for _, kvs in pages for kv in kvs}
 
     # ---- writing -------------------------------------------------------------------------
@@ -348,7 +345,7 @@ class KeyStore:
         `extra` holds further operations to commit in the same transaction. In the results, the
         revision is still `PENDING`. `caught_up` is the result of `prepare_reads`.
         """
-        auth = self._member.users.state
+        auth = self._access.state
         denied = self._denied(operations)
         self._note(operations, extra, denied=bool(denied))
         if denied and extra is None:
@@ -362,17 +359,17 @@ class KeyStore:
             nonlocal linearizable
             term = 0
             if "lock" in verbs and not linearizable:
-                term = self._member.cluster.caught_up_term()
+                term = self._member.caught_up_term()
                 linearizable = not term
             if linearizable and not caught_up:
-                await self._member.linearize()
+                await self._store.linearize()
             if verbs.isdisjoint(RETURNS_VALUE):
                 revision, pending = await self._read_state(operations, None)
             else:
                 meter = result_meter()
                 revision, pending = await meter.build(partial(self._read_state, operations, meter))
             # The read may have caught up with a change to users.
-            if self._member.users.state is not auth and self._denied(operations):
+            if self._access.state is not auth and self._denied(operations):
                 raise PERMISSION_DENIED
             outcome = await run_sliced(pending.steps(operations))
             # Other operations have required a permission that includes reading.
@@ -396,7 +393,7 @@ class KeyStore:
             if request is not None:
                 request.fields += self._no_new_delays(operations, revision)
                 commit_revision = await write_encoded(
-                    self._member, b"".join(request.fields), request.cost, term
+                    self._store, b"".join(request.fields), request.cost, term
                 )
                 if commit_revision:
                     return commit_revision, outcome
@@ -406,14 +403,14 @@ class KeyStore:
             raise ConflictError
 
         keys = [self._prefix + each.key for each in operations]
-        return await self._writes.run(
+        return await self._registry.run_write(
             [*keys, *(extra.keys if extra is not None else ())], attempt, concurrent=True
         )
 
     def _no_new_delays(self, operations: Sequence[KvOperation], revision: int) -> list[bytes]:
         """Returns conditions that fail if a lock to acquire is taken and lost after `revision`."""
         keys = [DELAYS + each.key for each in operations if each.verb == "lock"]
-        if keys and (permissions := self._authenticator.permissions()) is not None:
+        if keys and (permissions := self._access.current_permissions()) is not None:
             keys = [key for key in keys if permissions.readable.covers(key, b"")]
         return [_equals(key, _MOD_BELOW, revision + 1) for key in keys]
 
@@ -436,7 +433,7 @@ class KeyStore:
 
     def _denied(self, operations: Sequence[KvOperation]) -> list[tuple[int, PreconditionError]]:
         denied: list[tuple[int, PreconditionError]] = []
-        if not self._authenticator.enabled:
+        if not self._access.enabled:
             return denied
         has_rules = self._authorizer.rules is not None
         for position, each in enumerate(operations):
@@ -471,7 +468,7 @@ class KeyStore:
                 RangeRequest(key=each, range_end=prefix_end(each), limit=1, keys_only=True)
                 for each in prefixes
             ]
-            revision, responses = await read_ranges(self._member, requests, stale=True)
+            revision, responses = await self._store.ranges(requests, linearizable=False)
             values = [stored_value(each.kvs[0]) if each.kvs else None for each in responses]
         else:
             revision, values = await self.index.read(parts)
@@ -481,7 +478,7 @@ class KeyStore:
             id_: session
             for id_ in sessions
             if (record := next(rest)) is not None
-            and not self._member.restored.has_ended(record.lease)
+            and not self._store.was_ended_by_restore(record.lease)
             and (session := Session.read(record.value)) is not None
         }
         delayed = {key for key in locked if self._delays.is_delayed(key, next(rest))}
@@ -492,7 +489,7 @@ class KeyStore:
             meter.add(sum([len(each.value) for each in entries if each is not None]))
             for tree in [each.key for each in operations if each.verb == "get-tree"]:
                 found.update((await self._tree(tree, meter, revision=revision))[1])
-        if self._authenticator.enabled:
+        if self._access.enabled:
             async for key, stored in time_sliced(found.items()):
                 found[key] = self._without_undeletable(key, stored)
         return revision, PendingKeys(found, live_sessions, delayed.__contains__, auxiliary_prefixes)
@@ -507,7 +504,7 @@ class KeyStore:
         return found._replace(note=note, lock=lock)
 
     def _may_write(self, key: bytes, end: bytes = b"") -> bool:
-        permissions = self._authenticator.permissions()
+        permissions = self._access.current_permissions()
         return permissions is None or permissions.writable.covers(key, end)
 
 

@@ -19,21 +19,23 @@ import math
 from collections.abc import Callable, Coroutine
 from functools import partial
 from operator import itemgetter
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.errors import COMPACTED, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import rules_of
 from kvstore.extensions.consul.http.consistency import confirm_read, may_be_stale
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import ConsulResult, SharedBody
-from kvstore.extensions.consul.storage import Ranges, read_ranges, responses
+from kvstore.extensions.consul.storage import Ranges, responses
 from kvstore.frontends.http.response import ReadBarrier
 from kvstore.frontends.http.wait import Unsubscribe, Wait, WaitEnd, Wake
-from kvstore.pb.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
+from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.registry.response_cache import CacheSection
-from kvstore.store.member.member import Member
+
+if TYPE_CHECKING:
+    from kvstore.api.store import StoreApi
 
 RevisionedResult = tuple[int, ConsulResult]
 """A revision and the response at that revision. Only a single key's response has an index: its
@@ -48,29 +50,26 @@ class _Scope:
 
     __slots__ = ("changed", "checks", "idle", "ranges", "read_since", "since", "stream", "waits")
 
-    def __init__(self, member: Member, ranges: Ranges, on_ready: Callable[[_Scope], None]) -> None:
+    def __init__(self, store: StoreApi, ranges: Ranges, on_ready: Callable[[_Scope], None]) -> None:
         loop = asyncio.get_running_loop()
+
+        def woken() -> None:
+            loop.call_soon(on_ready, self)
+
+        since, self.stream = store.watch(ranges, woken)
         self.ranges = tuple(ranges)
         self.waits: dict[Wake, int] = {}
         """The function that ends each wait, and the revision after which it wants a change."""
         self.checks = 0
         """The number of requests that are searching the history."""
-        self.since = member.kv.watches.current
+        self.since = since
         """The scope has observed every change after this revision."""
         self.changed = 0
         """The revision of the last change."""
-        self.read_since = member.revision
+        self.read_since = store.revision
         """All cached responses were read at this revision or later."""
         self.idle: asyncio.TimerHandle | None = None
         """Timer that closes the scope when it has been idle."""
-
-        def woken() -> None:
-            loop.call_soon(on_ready, self)
-
-        self.stream = member.kv.watches.open(woken)
-        for key, end in ranges:
-            create = WatchCreateRequest(key=key, range_end=end)
-            self.stream.request(WatchRequest(create_request=create))
 
     def cancel_idle_timer(self) -> None:
         if self.idle is not None:
@@ -81,14 +80,15 @@ class _Scope:
 class KeyWatches:
     """Serves one member's blocking queries on keys."""
 
-    def __init__(self, context: Unconverted) -> None:
-        self._member = context.member
-        self._authenticator = context.authenticator
-        self._cache = context.registry.catalog.responses
+    def __init__(self, context: ExtensionContext) -> None:
+        self._context = context
+        self._store = context.store
+        self._access = context.access
+        self._cache = context.registry.responses
         self._results: CacheSection[RevisionedResult] = self._cache.section("consul_keys")
         self._scopes: dict[tuple[tuple[bytes, bytes], ...], _Scope] = {}
         # The key of a result refers to the users at its time, which must not stay in memory.
-        context.authenticator.subscribers.append(partial(self._cache.invalidate, self._results))
+        context.access.subscribe(partial(self._cache.invalidate, self._results))
 
     def stop(self) -> None:
         """Closes all watches."""
@@ -113,7 +113,7 @@ class KeyWatches:
             return wait
         changed = wait_end is None or wait_end is WaitEnd.CHANGE
         if not req.is_still_authorized:
-            await req.authenticate(self._authenticator)
+            await req.authenticate(self._access)
         revision, result = await self.shared_result(req, ranges, build, min_revision)
         if result.index is not None and result.index > req.index:
             return result.with_index(result.index)
@@ -125,9 +125,9 @@ class KeyWatches:
 
     def repeatable(self, req: ConsulRequest, revision: int, built: ConsulResult) -> ConsulResult:
         """Returns the response to a request without an index, which the server may cache."""
-        member, result = self._member, built.with_index(built.index or revision)
+        store, result = self._store, built.with_index(built.index or revision)
         if req.request.is_repeated:
-            result.is_current = built.is_current or (lambda: member.revision == revision)
+            result.is_current = built.is_current or (lambda: store.revision == revision)
             result.barrier = self._barrier(req)
         return result
 
@@ -135,8 +135,8 @@ class KeyWatches:
         """Returns what takes the place of `confirm_read` for a request that runs no handler."""
         if req.max_stale_s == math.inf:
             return None
-        is_skipped = partial(may_be_stale, self._member, req.max_stale_s)
-        return ReadBarrier(self._member.linearize, is_skipped if req.max_stale_s else None)
+        is_skipped = partial(may_be_stale, self._context.member, req.max_stale_s)
+        return ReadBarrier(self._store.linearize, is_skipped if req.max_stale_s else None)
 
     async def min_revision(self, req: ConsulRequest) -> int:
         """Confirms the leader if necessary, and returns the lowest revision of a valid response.
@@ -148,8 +148,8 @@ class KeyWatches:
         if wait_end is WaitEnd.CHANGE:
             return 0  # it was confirmed before the wait, whose end has dropped all older responses
         if wait_end is not WaitEnd.SHUTDOWN:
-            await confirm_read(self._member, req)
-        return self._member.revision
+            await confirm_read(self._context, req)
+        return self._store.revision
 
     async def shared_result(
         self, req: ConsulRequest, ranges: Ranges, build: BuildResult, min_revision: int
@@ -159,27 +159,27 @@ class KeyWatches:
         scope = self._scopes.get(tuple(ranges)) if req.index else None
         if scope is None or req.has("consistent"):
             return await build()
-        permissions = self._authenticator.permissions()
+        permissions = self._access.current_permissions()
         if (rules := rules_of(permissions)) is None and permissions is not None:
             return await build()
         # `scope.changed` is no proof that they are current, because a watch can lag.
         self._drop_results(scope, min_revision)
-        auth = self._member.users.state
+        auth = self._access.state
         query = [each for each in req.query.items() if each[0] not in _NON_CACHE_KEY_PARAMS]
         key = (auth, rules, req.request.path, *sorted(query, key=itemgetter(0)))
         # The build has the permissions of its first request, which a change to users may take away.
         try:
             result = await self._results.load(key, (scope, self._results), partial(_sized, build))
         except EtcdError:
-            if auth is self._member.users.state:
+            if auth is self._access.state:
                 raise
-        return result if auth is self._member.users.state else await build()
+        return result if auth is self._access.state else await build()
 
     def _drop_results(self, scope: _Scope, revision: int) -> None:
         """Drops the scope's cached responses, unless they were read at `revision` or later."""
         if scope.read_since < revision:
             self._cache.invalidate(scope)
-            scope.read_since = self._member.revision
+            scope.read_since = self._store.revision
 
     # ---- waiting ---------------------------------------------------------------------------
 
@@ -195,7 +195,7 @@ class KeyWatches:
         scope.cancel_idle_timer()
         scope.waits[wake] = revision
         if self._has_seen_change(scope, revision):
-            self._drop_results(scope, self._member.revision)
+            self._drop_results(scope, self._store.revision)
             wake(None)
         return partial(self._unsubscribe, scope, wake)
 
@@ -235,7 +235,7 @@ class KeyWatches:
                 RangeRequest(key=key, range_end=end, revision=revision, count_only=True),
             )
         try:
-            _, found = await read_ranges(self._member, requests, stale=True)
+            _, found = await self._store.ranges(requests, linearizable=False)
         except EtcdError as error:
             if error == COMPACTED:
                 return True
@@ -252,7 +252,7 @@ class KeyWatches:
         """Returns the scope of some ranges. Pass a new one to `_has_changed`, or it stays open."""
         scope = self._scopes.get(tuple(ranges))
         if scope is None:
-            scope = _Scope(self._member, ranges, self._on_watch_ready)
+            scope = _Scope(self._store, ranges, self._on_watch_ready)
             self._scopes[scope.ranges] = scope
         return scope
 
@@ -268,7 +268,7 @@ class KeyWatches:
             elif response.events:
                 scope.changed = max(scope.changed, response.events[-1].kv.mod_revision)
         if scope.changed > before:
-            self._drop_results(scope, self._member.revision)
+            self._drop_results(scope, self._store.revision)
             for wake, revision in scope.waits.items():
                 if revision < scope.changed:
                     wake(None)

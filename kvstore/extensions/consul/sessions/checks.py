@@ -17,15 +17,13 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import ALIVE
 from kvstore.extensions.consul.catalog.view import ConsulView, topic_of
 from kvstore.extensions.consul.checks.states import checks_of
-from kvstore.extensions.consul.storage import Leases
 from kvstore.frontends.http.api_base import ApiError
-from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.member.indexes.key_change import KeyChange, StoredKey
 from kvstore.store.statemachine.auth.principal import MEMBER
 from kvstore.store.statemachine.consul.records import SESSIONS, Session
@@ -54,14 +52,14 @@ def _depends_on_catalog(session: Session) -> bool:
 class SessionChecks:
     """Ties sessions to the catalog on one member. `run` is its background task."""
 
-    def __init__(self, context: Unconverted, view: ConsulView, leases: Leases) -> None:
+    def __init__(self, context: ExtensionContext, view: ConsulView) -> None:
         self._member = context.member
-        self._catalog = context.registry.catalog
+        self._store = context.store
+        self._registry = context.registry
         self._view = view
-        self._leases = leases
         self._monitors: dict[bytes, asyncio.Task[None]] = {}
         """A task for each session that depends on the catalog, by the session's key."""
-        self._indexer = self._member.kv.follow("consul sessions", (SESSIONS,), self._apply)
+        self._indexer = self._store.follow("consul sessions", (SESSIONS,), self._apply)
 
     async def admit(self, session: Session) -> Session:
         """Returns a new session, bound to its node. Raises `ApiError` unless its checks pass
@@ -89,7 +87,7 @@ class SessionChecks:
         session = Session.read(stored.value)
         if session is not None and stored.lease and _depends_on_catalog(session):
             monitor = partial(self._monitor, key, session, stored.lease)
-            self._monitors[key] = self._member.supervisor.start("consul session checks", monitor)
+            self._monitors[key] = self._member.start_task("consul session checks", monitor)
 
     def _stop(self, key: bytes) -> None:
         if task := self._monitors.pop(key, None):
@@ -97,20 +95,15 @@ class SessionChecks:
 
     async def _monitor(self, key: bytes, session: Session, lease: int) -> None:
         """Waits for the session to fail, then has its lease revoked."""
-        PRINCIPAL.set(MEMBER)
         if failure := await self._wait_for_failure(session):
             _LOG.info("invalidating Consul session %r: %r", session.id, failure)
             # The failure is final, so a retry must not examine the checks again.
-            revoke = partial(self._revoke, lease)
-            self._monitors[key] = self._member.supervisor.start("consul session revocation", revoke)
-
-    async def _revoke(self, lease: int) -> None:
-        PRINCIPAL.set(MEMBER)
-        await self._leases.revoke(lease)
+            revoke = partial(self._store.revoke, lease, MEMBER)
+            self._monitors[key] = self._member.start_task("consul session revocation", revoke)
 
     async def _wait_for_failure(self, session: Session) -> str:
         """Returns the reason for the failure, or "" if the member is stopping."""
-        await self._catalog.catch_up()
+        await self._registry.catch_up()
         change_index, topic = self._view.change_index, topic_of("node", session.node)
         while not change_index.closed:
             index = change_index.index(topic)

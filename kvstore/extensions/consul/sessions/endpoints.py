@@ -8,7 +8,7 @@ from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.audit_notes import note_kind
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.base.parsing.go_values import BadValueError, parse_duration
@@ -28,7 +28,7 @@ from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.frontends.http.wait import Wait
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
-from kvstore.registry.authorization import PRINCIPAL, note_key, permit_key
+from kvstore.registry.authorization import PRINCIPAL, note_key
 from kvstore.registry.errors import CONTENDED
 from kvstore.store.statemachine.consul.records import DELETE, RELEASE, SESSIONS, Session
 
@@ -58,7 +58,7 @@ class SessionEndpoints:
 
     def __init__(
         self,
-        context: Unconverted,
+        context: ExtensionContext,
         watches: KeyWatches,
         leases: Leases,
         checks: SessionChecks,
@@ -74,8 +74,10 @@ class SessionEndpoints:
             size_max=_RENEWED_BYTES_MAX, size_of=lambda each: 800 + 3 * len(each.pair)
         )
         self._authorizer = Authorizer(context)
-        self._context = context
         self._member = context.member
+        self._store = context.store
+        self._registry = context.registry
+        self._access = context.access
         self._watches = watches
         self._leases = leases
         self.routes = {
@@ -90,18 +92,18 @@ class SessionEndpoints:
     async def create(self, req: ConsulRequest) -> ConsulResult:
         """Grants a lease and attaches a key that describes the session."""
         fields = await _body(req)
-        session = read_session(fields, agent_of(req, self._context))
+        session = read_session(fields, agent_of(req, self._member))
         self._authorizer.require("session", session.node)
-        await self._member.restored.wait_for_sessions()
+        await self._store.wait_for_sessions()
         lease_ttl_s = _ttl_s(session.ttl) * limits.SESSION_TTLS or limits.PERMANENT_LEASE_TTL_S
         # The checks are evaluated on the local state, and again after the write has updated it.
         for attempt in range(_CREATE_ATTEMPTS):
-            lease = self._member.leases.new_id()
+            lease = self._store.new_lease_id()
             # Sessions with consecutive prefixes share pages in the store.
             id_ = new_id(lease, (lease & 0xFFFF) << 48 | secrets.randbits(48))
             if attempt:
-                await self._context.registry.catch_up()
-            permit_key(self._member, _key(id_))  # before revealing the status of any check
+                await self._registry.catch_up_for_write()
+            self._access.permit_change(_key(id_))  # before revealing the status of any check
             try:
                 session = await self._checks.admit(session._replace(id=id_))
             except ApiError:
@@ -123,7 +125,7 @@ class SessionEndpoints:
         id_ = req.require_name("session")
         note_key(_key(id_))
         if self._authorizer.rules is None:
-            self._member.users.permit_writing(PRINCIPAL.get(), _key(id_))
+            self._access.permit_write(PRINCIPAL.get(), _key(id_))
         if await self._find(id_):
             await self._leases.revoke(lease_of(req.name))
         return ConsulResult(True)
@@ -137,7 +139,7 @@ class SessionEndpoints:
             return await self._read_and_renew(req, id_, pair)
         if not self._is_hidden(id_):
             self._authorizer.require("session", session.node)
-            if await self._leases.renew(session.lease):
+            if await self._store.renew(session.lease, PRINCIPAL.get()):
                 return session.result
         raise _not_found(id_)
 
@@ -152,10 +154,10 @@ class SessionEndpoints:
                 self._authorizer.require("session", node)
             else:
                 await self._find(id_, stale=True)
-        with self._member.renewals.keeping_alive((lease,), PRINCIPAL.get()):
+        with self._store.keeping_alive((lease,), PRINCIPAL.get()):
             # A session never changes, and the leader decides whether its lease still exists.
             session = await self._find(id_, stale=True) or await self._find(id_)
-            if session is None or not await self._leases.renew(lease):
+            if session is None or not await self._store.renew(lease, PRINCIPAL.get()):
                 raise _not_found(id_)
         body = json_body([session], pretty=req.has("pretty"))
         result = ConsulResult(body=body, index=session["CreateIndex"])
@@ -185,7 +187,7 @@ class SessionEndpoints:
 
     async def _find(self, id_: str, *, stale: bool = False) -> dict[str, Any] | None:
         """Returns the JSON of a session that the client is about to change, if it exists."""
-        _, (stored,) = await read_values(self._member, [_key(id_)], stale=stale)
+        _, (stored,) = await read_values(self._store, [_key(id_)], stale=stale)
         if (
             self._is_hidden(id_)
             or stored is None
@@ -198,15 +200,15 @@ class SessionEndpoints:
 
     def _is_hidden(self, id_: str) -> bool:
         """Returns whether the client is a user who may not read a session."""
-        user = self._context.authenticator.permissions()
+        user = self._access.current_permissions()
         return not (user is None or user.rules or user.readable.covers(_key(id_), b""))
 
     async def _read(self, req: ConsulRequest, ranges: Ranges, node: str) -> RevisionedResult:
         """Returns the sessions visible to the client, optionally only those of one node."""
         ((key, end),) = ranges
-        revision, result = await read_listing(self._member, RangeRequest(key=key, range_end=end))
+        revision, result = await read_listing(self._store, RangeRequest(key=key, range_end=end))
         sessions = []
-        permissions = self._context.authenticator.permissions()
+        permissions = self._access.current_permissions()
         async for kv in time_sliced(result.kvs):
             session = Session.read(kv.value)
             if (

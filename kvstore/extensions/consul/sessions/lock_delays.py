@@ -14,9 +14,9 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from kvstore.api.context import ExtensionContext
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul.model.keys import StoredValue
-from kvstore.store.member.member import Member
 from kvstore.store.statemachine.consul.records import LOCKS, decode_delay
 from kvstore.store.statemachine.features import LOCK_DELAYS
 from kvstore.store.statemachine.write_txn import LostLock
@@ -29,25 +29,26 @@ _RETAIN_S: Final = 60.0
 class LockDelays:
     """One member's lock delays. The caller must also call `run`."""
 
-    def __init__(self, member: Member) -> None:
-        self._member = member
+    def __init__(self, context: ExtensionContext) -> None:
+        self._member = context.member
+        self._store = context.store
         self._timers: dict[bytes, tuple[LostLock, float]] = {}
         """Each key's latest delay, and its end on the member's monotonic clock."""
-        member.kv.subscribe_to_lost_locks(self._start)
+        context.store.subscribe_to_lost_locks(self._start)
 
     async def run(self) -> None:
         """Enables the records for locks that an earlier version has granted without them."""
-        while LOCK_DELAYS not in self._member.machine.features:
+        while not self._store.has_feature(LOCK_DELAYS):
             await asyncio.sleep(_RETRY_S)
             with suppress(EtcdError):
-                if await self._member.kv.read_async(
+                if await self._store.read_async(
                     lambda view: view.keys(LOCKS, 1), linearizable=False
                 ):
                     await self.enable()
 
     async def enable(self) -> None:
         """Enables the records. Raises EtcdError without a quorum."""
-        await self._member.maintenance.features.demand(LOCK_DELAYS)
+        await self._store.enable_feature(LOCK_DELAYS)
 
     def is_delayed(self, key: bytes, record: StoredValue | None) -> bool:
         """Returns whether a key's lock delay is still running."""

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.audit_events import READ
 from kvstore.base.audit_notes import note_kind
 from kvstore.base.tasks import shielded
@@ -41,9 +41,10 @@ _LOG = logging.getLogger(__name__)
 class SnapshotEndpoints:
     """Saves and restores snapshots, one at a time, because each is held in memory."""
 
-    def __init__(self, context: Unconverted, node_keys: NodeKeys) -> None:
+    def __init__(self, context: ExtensionContext, node_keys: NodeKeys) -> None:
         self._context = context
         self._member = context.member
+        self._store = context.store
         self._node_keys = node_keys
         self._busy = False
         self._applying: asyncio.Task[ApiError | None] | None = None
@@ -75,8 +76,8 @@ class SnapshotEndpoints:
         note_kind(READ)
         self._require_management()
         with self._exclusive():
-            await confirm_read(self._member, req)
-            revision, term = self._member.revision, self._member.term
+            await confirm_read(self._context, req)
+            revision, term = self._store.revision, self._member.term
             records = await self._encoded_records(revision)
             now_ms = self._member.wall_ms()
             archive = await asyncio.to_thread(write_archive, records, revision, term, now_ms)
@@ -86,7 +87,7 @@ class SnapshotEndpoints:
     async def _encoded_records(self, revision: int) -> list[bytes]:
         records: list[bytes] = []
         size = 0
-        reader = StateReader(self._member, kv_prefix(self._context), revision)
+        reader = StateReader(self._context, kv_prefix(self._context), revision)
         async for stored in reader.records():
             if stored.ephemeral:
                 continue
@@ -106,7 +107,7 @@ class SnapshotEndpoints:
             restore = Restore(self._context, self._node_keys)
             try:
                 archive = await req.body(limits.SNAPSHOT_ARCHIVE_BYTES_MAX)
-                await restore.plan(await _parse(archive, self._member.config.max_request_bytes))
+                await restore.plan(await _parse(archive, self._store.max_request_bytes))
             except ValidationError as error:
                 raise ApiError(HTTPStatus.BAD_REQUEST, f"nothing was restored: {error}") from None
             self._require_management()

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
 from kvstore.extensions.consul.checks.states import (
@@ -45,9 +45,11 @@ from kvstore.registry.errors import NO_CHECKERS
 from kvstore.registry.health.secrets import encrypt_checks
 from kvstore.registry.lifecycle import deregistered
 from kvstore.registry.write_path import ConflictError
-from kvstore.store.member.member import Member
 from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchFailure, BatchItem
 from kvstore.store.statemachine.consul.records import LOCKS
+
+if TYPE_CHECKING:
+    from kvstore.api.store import StoreApi
 
 Records = dict[tuple[bytes, bytes], Record]
 """Records by kind and name."""
@@ -68,10 +70,10 @@ class _Change(NamedTuple):
 class Restore:
     """One restore. Call `plan`, then `apply`."""
 
-    def __init__(self, context: Unconverted, node_keys: NodeKeys) -> None:
-        self._member = context.member
-        self._catalog = context.registry.catalog
-        self._writes = context.registry.writes
+    def __init__(self, context: ExtensionContext, node_keys: NodeKeys) -> None:
+        self._context = context
+        self._store = context.store
+        self._registry = context.registry
         self._node_keys = node_keys
         self._prefixes = {**PREFIXES, KEY: kv_prefix(context)}
         self._revision = 0
@@ -85,14 +87,14 @@ class Restore:
 
     async def plan(self, saved: Records) -> None:
         """Determines the changes, consuming `saved`. Raises `ValidationError` or `EtcdError`."""
-        await self._catalog.catch_up()
+        await self._registry.catch_up()
         await self._node_keys.wait_ready()
-        self._revision = self._member.revision
+        self._revision = self._store.revision
         query_names = {
             _query_name(each) async for each in time_sliced(saved.values()) if each.kind == QUERY
         } - {""}
         obsolete: list[Record] = []
-        reader = StateReader(self._member, self._prefixes[KEY], self._revision)
+        reader = StateReader(self._context, self._prefixes[KEY], self._revision)
         async for current, ephemeral, locked in reader.records():
             identity = (current.kind, current.name)
             desired = saved.get(identity)
@@ -107,7 +109,7 @@ class Restore:
             self._check_writable(record)
             cost += self._size(record)
             self._changes[record.kind].append(_Change(record))
-        if cost and not self._member.maintenance.quota.has_room_for(cost):
+        if cost and not self._store.has_room_for(cost):
             raise ValidationError(
                 f"the snapshot needs about {cost} bytes, which exceeds the free storage quota; "
                 "delete keys, compact the store or raise --quota-backend-bytes"
@@ -117,7 +119,7 @@ class Restore:
             self._changes[record.kind].append(_Change(record, delete=True))
 
     def _check_writable(self, record: Record) -> None:
-        if self._size(record) > self._member.config.max_request_bytes:
+        if self._size(record) > self._store.max_request_bytes:
             raise ValidationError(
                 f"the snapshot's {record.kind.decode()} {key_text(record.name[:200])!r} needs a "
                 f"request of {self._size(record)} bytes; raise --max-request-bytes"
@@ -125,7 +127,7 @@ class Restore:
         if record.kind == SERVICE:
             instance = self._restored(instance_in(record))
             encode_stored(instance)
-            if instance.checks and not self._catalog.checkers:
+            if instance.checks and not self._registry.has_checkers:
                 raise NO_CHECKERS
 
     def _size(self, record: Record) -> int:
@@ -148,7 +150,7 @@ class Restore:
                         self.skipped += not await write_batch((change,))
 
     def _batches(self, changes: Sequence[_Change]) -> Iterator[list[_Change]]:
-        max_bytes = min(limits.RESTORE_BATCH_BYTES, self._member.config.max_request_bytes)
+        max_bytes = min(limits.RESTORE_BATCH_BYTES, self._store.max_request_bytes)
         batch: list[_Change] = []
         size = 0
         for change in changes:
@@ -173,7 +175,7 @@ class Restore:
                 note = note_of(ConsulEntry(record.name, b"", record.flags, record.lock_index))
                 key = NOTES + record.name
                 request.success.append(put_op(key, note) if note and not delete else delete_op(key))
-        return bool(await write(self._member, request))
+        return bool(await write(self._store, request))
 
     def _has_live_agent(self, name: str) -> bool:
         node = self._node_keys.nodes.get(name)
@@ -199,7 +201,7 @@ class Restore:
             )
             return True
 
-        return await self._writes.run([*map(node_key, names)], attempt)
+        return await self._registry.run_write([*map(node_key, names)], attempt)
 
     async def _write_services(self, changes: Sequence[_Change]) -> None:
         results = await asyncio.gather(*map(self._write_service, changes), return_exceptions=True)
@@ -212,7 +214,7 @@ class Restore:
 
         async def attempt() -> None:
             await self._node_keys.refresh()
-            entry = self._catalog.entry(saved.name)
+            entry = self._registry.entry(saved.name)
             current = saved if entry is None else entry.instance
             if (
                 current is None
@@ -224,26 +226,26 @@ class Restore:
             if not change.delete:
                 for check in leased_checks(saved):
                     await self._node_keys.report(node_of(saved), check.id, check.ttl_s)
-                written = await replace_entry(self._member, entry, self._restored(saved))
+                written = await replace_entry(self._store, entry, self._restored(saved))
             elif entry is not None:
-                written = await _submit(self._member, _deletion(entry, _REMOVED))
+                written = await _submit(self._store, _deletion(entry, _REMOVED))
             else:
                 return
-            await self._catalog.catch_up()
+            await self._registry.catch_up()
             if not written:
                 raise ConflictError
 
-        await self._writes.run((instance_key(saved.name),), attempt)
+        await self._registry.run_write((instance_key(saved.name),), attempt)
 
     def _restored(self, saved: Instance) -> Instance:
         """Returns the instance to store, with a new lease."""
-        now_ms = self._member.wall_ms()
+        now_ms = self._context.member.wall_ms()
         heartbeat = heartbeat_check(saved, definitions_of(saved))
         if saved.silent and heartbeat:
             # The new lease must not make an expired check pass.
             saved = after_check_update(saved, heartbeat, "critical", EXPIRED, now_ms)
-        lease = self._member.leases.new_id() if saved.ttl_s else 0
-        saved = encrypt_checks(saved, self._member.users.state.check_key)
+        lease = self._store.new_lease_id() if saved.ttl_s else 0
+        saved = encrypt_checks(saved, self._context.access.state.check_key)
         return saved.changed(_RESTORED, now_ms, lease=lease, stale=False)
 
 
@@ -268,7 +270,7 @@ def _query_name(record: Record) -> str:
 # as a registration does.
 
 
-async def replace_entry(member: Member, entry: CatalogEntry | None, instance: Instance) -> bool:
+async def replace_entry(store: StoreApi, entry: CatalogEntry | None, instance: Instance) -> bool:
     """Replaces `entry` and its lease in one revision, granting the instance's lease if it has one.
     Returns False if the stored instance is no longer `entry`."""
     put = BatchItem(
@@ -282,8 +284,8 @@ async def replace_entry(member: Member, entry: CatalogEntry | None, instance: In
     )
     if entry is not None and entry.lease and not instance.lease:
         create = put._replace(expected_mod=ABSENT)
-        return await _submit(member, _deletion(entry, instance.reason), create)
-    return await _submit(member, put)
+        return await _submit(store, _deletion(entry, instance.reason), create)
+    return await _submit(store, put)
 
 
 def _deletion(entry: CatalogEntry, reason: Reason) -> BatchItem:
@@ -291,6 +293,6 @@ def _deletion(entry: CatalogEntry, reason: Reason) -> BatchItem:
     return BatchItem(key, entry.revision, BatchAction.DELETE, reason=reason.line)
 
 
-async def _submit(member: Member, *items: BatchItem) -> bool:
-    result = await member.kv.write_batch_async(items, principal=PRINCIPAL.get())
+async def _submit(store: StoreApi, *items: BatchItem) -> bool:
+    result = await store.write_batch(items, PRINCIPAL.get())
     return all(each.failure == BatchFailure.NONE for each in result.outcomes)

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from kvstore.api.context import ExtensionContext
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import ConsulNode
 from kvstore.extensions.consul.checks.definitions import CheckDefinition
@@ -34,7 +35,6 @@ from kvstore.model.names import (
     split_key,
 )
 from kvstore.registry.health.secrets import decrypt_checks
-from kvstore.store.member.member import Member
 from kvstore.store.statemachine.consul.records import LOCKS
 
 PREFIXES: Final = {
@@ -59,8 +59,9 @@ class StoredRecord(NamedTuple):
 class StateReader:
     """Reads Consul's data at one revision, in pages."""
 
-    def __init__(self, member: Member, kv_prefix: bytes, revision: int) -> None:
-        self._member = member
+    def __init__(self, context: ExtensionContext, kv_prefix: bytes, revision: int) -> None:
+        self._store = context.store
+        self._access = context.access
         self._kv_prefix = kv_prefix
         self._revision = revision
 
@@ -82,7 +83,7 @@ class StateReader:
 
     def _decrypted(self, record: Record) -> Record:
         """Decrypts the secrets of a service's checks, because another cluster lacks the key."""
-        if record.kind == SERVICE and (key := self._member.users.state.check_key):
+        if record.kind == SERVICE and (key := self._access.state.check_key):
             with suppress(ValidationError):
                 stored = instance_in(record)
                 if (instance := decrypt_checks(stored, key)) is not stored:
@@ -90,7 +91,7 @@ class StateReader:
         return record
 
     async def _values(self, prefix: bytes) -> AsyncIterator[tuple[bytes, StoredValue]]:
-        async for _, kvs in read_pages(self._member, prefix, revision=self._revision):
+        async for _, kvs in read_pages(self._store, prefix, revision=self._revision):
             async for kv in time_sliced(kvs):
                 yield kv.key[len(prefix) :], stored_value(kv)
 

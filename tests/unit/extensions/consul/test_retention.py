@@ -6,6 +6,7 @@ import asyncio
 
 import msgpack
 
+from kvstore.api.store import StoreApi
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.component import delete_expired_tokens
 from kvstore.extensions.consul.kv.orphans import delete_orphaned_notes
@@ -30,7 +31,8 @@ async def test_only_expired_tokens_are_deleted(tmp_path):
         tokens = {**live, **{f"token/{n}": 1 for n in range(limits.ACL_SWEEP_RECORDS + 1)}}
         changes = [(key, 0, record(key, expires_ms=at)) for key, at in tokens.items()]
         await node.users.change(AuthChange.ACL, msgpack.packb(changes), MEMBER)
-        await asyncio.gather(*(delete_expired_tokens(node, "dc1") for _ in range(2)))
+        context = root.opened.apis["a"].context
+        await asyncio.gather(*(delete_expired_tokens(context) for _ in range(2)))
         assert {each.key for each in node.users.state.acl.records()} == set(live)
 
 
@@ -64,5 +66,5 @@ async def test_flags_of_keys_that_an_etcd_client_deleted_are_removed(tmp_path):
         await compact(node)
         await asyncio.sleep(1)
         for prefix in (b"/wrong/", b"/consul/kv/"):
-            await delete_orphaned_notes(node, prefix)
+            await delete_orphaned_notes(StoreApi(node), prefix)
             assert await keys(node, NOTES) == {NOTES + b"kept"}

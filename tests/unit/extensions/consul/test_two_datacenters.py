@@ -14,6 +14,7 @@ from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.consul.federation.datacenters import Datacenters, DatacentersSettings
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends, http_frontends
+from tests.support.supervisors import new_supervisor
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.dns.test_prepared_queries import serving_dns
 from tests.unit.frontends.dns.test_server import DnsClient
@@ -35,7 +36,7 @@ async def register(client: Frontends, address: str, **more: Any) -> None:
 async def test_two_clusters(tmp_path: Path) -> None:
     async with http_frontends(tmp_path / "dc2", make_app, datacenter="dc2") as far:
         urls = {"dc2": tuple(far.urls.values())}
-        datacenters = Datacenters(DatacentersSettings("dc1", urls, ("dc2",)))
+        datacenters = Datacenters(DatacentersSettings("dc1", urls, ("dc2",)), new_supervisor())
         async with http_frontends(tmp_path / "dc1", make_app, shared=[datacenters]) as near:
             await register(far, "10.2.0.1", Tags=["blue"])
             try:

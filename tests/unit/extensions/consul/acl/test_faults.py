@@ -143,7 +143,7 @@ async def test_a_replaced_secret_stops_working_on_a_lagging_member(tmp_path):
         app = await client_with(await root_of(cluster), "app", READ_ALL)
         PRINCIPAL.set(MEMBER)
         async with cluster.lagging():
-            store = AclStore(cluster.nodes["a"], "dc1")
+            store = AclStore(cluster.frontends.apis["a"].context)
         await store.save("token", app.token["AccessorID"], {"SecretID": "new"}, importing=True)
         assert await status(app("b"), "GET", "catalog/services") == 403
 

@@ -13,10 +13,10 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from kvstore.api.store import StoreApi
 from kvstore.extensions.consul.catalog.node_keys import NodeKeys
 from kvstore.extensions.consul.kv import store as kv_store
 from kvstore.extensions.consul.limits import SWEEP_S
-from kvstore.extensions.consul.storage import Leases
 from kvstore.model.names import (
     CONSUL_CATALOG_PREFIX,
     ServiceName,
@@ -115,7 +115,10 @@ async def test_an_expiry_does_not_undo_a_later_update(
             (each.lease for each in registry.catalog.table(CONSUL_CATALOG_PREFIX).by_key.values()),
         )
         await overtake(
-            other, lambda: Leases(registry.member).revoke(lease), "agent/check/pass/up", held=key
+            other,
+            lambda: StoreApi(registry.member).revoke(lease, None),
+            "agent/check/pass/up",
+            held=key,
         )
         await asyncio.sleep(SWEEP_S)
         assert (await api.statuses())["up"] == "passing"
@@ -278,7 +281,7 @@ async def test_sustained_writes_do_not_starve_a_refresh() -> None:
     catalog = FollowedCatalog()
     catalog.wait_in_sync = AsyncMock()
     catalog.follow_table = lambda name, _prefix, apply, **how: catalog.follow(name, apply, **how)
-    keys, names = NodeKeys(Mock(), catalog, Mock()), count()
+    keys, names = NodeKeys(Mock(registry=catalog), Mock()), count()
     keys._indexer.start()
     await keys.wait_ready()
     refresh = asyncio.ensure_future(keys.refresh())

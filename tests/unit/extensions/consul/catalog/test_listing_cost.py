@@ -6,11 +6,12 @@ import random
 
 import pytest
 
+from kvstore.api.store import StoreApi
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog import health
 from kvstore.extensions.consul.kv import store as kv_store
 from kvstore.extensions.consul.model.keys import prefix_end
-from kvstore.extensions.consul.storage import read_ranges, write
+from kvstore.extensions.consul.storage import write
 from kvstore.frontends.grpc.keys import put_op
 from kvstore.model.names import SERVICES_PREFIX
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
@@ -106,11 +107,11 @@ async def test_cached_reads_see_writes_through_other_members(tmp_path):
 async def test_lists_show_the_index_of_a_write_that_changes_nothing(tmp_path):
     async with serving(tmp_path) as api:
         await api.register("web", Check={"TTL": "1h"})
-        node = (await api.opened.world.leader()).member
+        store = StoreApi((await api.opened.world.leader()).member)
         request = RangeRequest(key=SERVICES_PREFIX, range_end=prefix_end(SERVICES_PREFIX))
-        (kv,) = (await read_ranges(node, [request]))[1][0].kvs
+        (kv,) = (await store.range(request)).kvs
         for _ in range(2):
-            await write(node, TxnRequest(success=[put_op(kv.key, kv.value, kv.lease)]))
+            await write(store, TxnRequest(success=[put_op(kv.key, kv.value, kv.lease)]))
             (check,) = await api.get("health/checks/web")
             assert check["ModifyIndex"] > kv.mod_revision
             assert check in await api.get("health/state/any")

@@ -29,6 +29,7 @@ from kvstore.server.urls import ListenUrl
 from tests.support.consul.fake import FakeConsul, fake_consul, unreachable_url
 from tests.support.event_loops import on_loop
 from tests.support.ports import free_ports
+from tests.support.supervisors import new_supervisor
 from tests.support.time_limits import until_async
 from tests.unit.frontends.dns.fakes import FakeCatalog, ResponderHarness, instance, names_of
 from tests.unit.frontends.dns.test_authorization import users
@@ -51,7 +52,10 @@ class RemoteHarness(ResponderHarness):
     def __init__(self, shelf: FakeCatalog, datacenters: Datacenters, **settings: Any) -> None:
         super().__init__(shelf, **settings)
         self.spent: list[float] = []
-        self.cache = RemoteCache(datacenters.remotes, self._run_inline, self.spent.append)
+        self.supervisor = new_supervisor()
+        self.cache = RemoteCache(
+            datacenters.remotes, self.supervisor, self._run_inline, self.spent.append
+        )
         enable_remote(self.responder, datacenters, self.cache)
 
     def _run_inline(self, work: Iterator[None]) -> None:
@@ -84,12 +88,12 @@ async def datacenter_setup(
     async with fake_consul() as dc2, fake_consul() as dc3:
         existing = {"dc2": (dc2.url,), "dc3": (dc3.url,)}
         existing.update({name: (url,) for name, url in (urls or {}).items()})
-        datacenters = Datacenters(DatacentersSettings("dc1", existing, failover))
+        datacenters = Datacenters(DatacentersSettings("dc1", existing, failover), new_supervisor())
         desk = RemoteHarness(shelf or FakeCatalog(), datacenters, **settings)
         try:
             yield desk, dc2, dc3
         finally:
-            desk.cache.stop()
+            await desk.supervisor.stop()
             await datacenters.close()
 
 
@@ -378,11 +382,14 @@ async def test_over_udp_and_tcp() -> None:
     async with fake_consul() as dc2:
         dc2.put("payment", dc2.instance("a"))
         dc2.responding.clear()
-        datacenters = Datacenters(DatacentersSettings("dc1", {"dc2": (dc2.url,)}))
+        datacenters = Datacenters(DatacentersSettings("dc1", {"dc2": (dc2.url,)}), new_supervisor())
         bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
         settings = make_settings("kv.local", ttl_s=5, consul_domain="consul")
         server = DnsServer(settings, FakeCatalog(instance()))  # type: ignore[arg-type]
-        cache = RemoteCache(datacenters.remotes, server.worker.run, server.scheduler.spend)
+        supervisor = new_supervisor()
+        cache = RemoteCache(
+            datacenters.remotes, supervisor, server.worker.run, server.scheduler.spend
+        )
         enable_remote(server.responder, datacenters, cache)
         await server.start(bound.udp, bound.tcp)
         client = DnsClient(server, bound.udp[0].getsockname()[1])
@@ -414,7 +421,7 @@ async def test_over_udp_and_tcp() -> None:
         assert [code for _, code in codes].count("NXDOMAIN") == 8
         writer.close()
         await server.stop()
-        cache.stop()
+        await supervisor.stop()
         await datacenters.close()
 
 

@@ -21,6 +21,7 @@ from kvstore.server.urls import ListenUrl
 from tests.support.consul.fake import fake_consul
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import http_frontends
+from tests.support.supervisors import new_supervisor
 from tests.support.time_limits import until_async
 from tests.unit.extensions.consul.api import ConsulClient, json_of
 from tests.unit.frontends.dns.test_authorization import users
@@ -176,7 +177,7 @@ async def test_dns_and_http_select_the_same_instances(tmp_path: Path) -> None:
 async def test_failover_to_another_datacenter(tmp_path: Path) -> None:
     async with fake_consul() as dc2, fake_consul() as dc3:
         urls = {"dc2": (dc2.url,), "dc3": (dc3.url,)}
-        datacenters = Datacenters(DatacentersSettings("dc1", urls))
+        datacenters = Datacenters(DatacentersSettings("dc1", urls), new_supervisor())
         async with serving(tmp_path, datacenters) as client:
             blue = dc3.instance("b", "10.3.0.2", 80, Tags=["blue"], Meta={"a": "1"})
             dc3.put("web", dc3.instance("a", "10.3.0.1"), blue)

@@ -26,6 +26,7 @@ from tests.support.certificates import CertificateAuthority
 from tests.support.consul.fake import fake_consul
 from tests.support.consul.fake import unreachable_url as closed_port_url
 from tests.support.event_loops import on_loop
+from tests.support.supervisors import new_supervisor
 from tests.support.time_limits import until_async
 
 
@@ -38,7 +39,7 @@ def unreachable_url() -> Iterator[str]:
 @asynccontextmanager
 async def remote_datacenter(*urls: str, **more: Any) -> AsyncIterator[RemoteDatacenter]:
     """Yields the client for dc2."""
-    created = Datacenters(DatacentersSettings("dc1", {"dc2": urls}, **more))
+    created = Datacenters(DatacentersSettings("dc1", {"dc2": urls}, **more), new_supervisor())
     await created.open()
     try:
         yield created.remotes["dc2"]
@@ -228,7 +229,9 @@ async def test_tls_with_ca_file(tmp_path: Path) -> None:
         assert (await get(remote))[2] == b"hi", "the CA file must be reloaded"
     file.write_text("nothing")
     with pytest.raises(UnusableFileError, match="no valid PEM certificate"):
-        await Datacenters(DatacentersSettings("dc1", {"dc2": (url,)}, (), str(file))).open()
+        await Datacenters(
+            DatacentersSettings("dc1", {"dc2": (url,)}, (), str(file)), new_supervisor()
+        ).open()
     server.close()
 
 
@@ -252,7 +255,7 @@ async def test_token_file_is_read_on_each_use(unreachable_url: str, tmp_path: Pa
 async def test_datacenters_are_ordered_by_round_trip_time(unreachable_url: str) -> None:
     async with fake_consul() as near, fake_consul() as far:
         urls = {"dc2": (unreachable_url,), "dc3": (far.url,), "dc4": (near.url,)}
-        created = Datacenters(DatacentersSettings("dc1", urls, (NEAREST,)))
+        created = Datacenters(DatacentersSettings("dc1", urls, (NEAREST,)), new_supervisor())
         far.delay_s = 0.05
         assert await created.by_distance() == ["dc1", "dc4", "dc3", "dc2"]
         assert [each.name for each in created.failover()] == ["dc4", "dc3", "dc2"]
@@ -262,5 +265,5 @@ async def test_datacenters_are_ordered_by_round_trip_time(unreachable_url: str) 
         assert 'kvstore_datacenter_requests_total{datacenter="dc2",outcome="failed"} 1.0' in text
         assert 'kvstore_datacenter_round_trip_seconds{datacenter="dc4"} 0.0' in text
         await created.close()
-    named = Datacenters(DatacentersSettings("dc1", urls, ("dc3", "dc2")))
+    named = Datacenters(DatacentersSettings("dc1", urls, ("dc3", "dc2")), new_supervisor())
     assert [each.name for each in named.failover()] == ["dc3", "dc2"]

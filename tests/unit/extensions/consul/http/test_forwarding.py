@@ -18,6 +18,7 @@ from kvstore.extensions.consul.http.forwarding import FORWARDED_BY_HEADER
 from tests.support.consul.fake import FakeConsul, fake_consul, unreachable_url
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends, http_frontends
+from tests.support.supervisors import new_supervisor
 from tests.support.time_limits import until_async
 
 WEB = "/v1/health/service/web"
@@ -29,7 +30,7 @@ async def two(tmp_path: Path) -> AsyncIterator[tuple[Frontends, FakeConsul, Data
     with unreachable_url() as away:
         async with fake_consul() as there:
             urls = {"dc3": (away,), "dc2": (there.url,)}
-            datacenters = Datacenters(DatacentersSettings("dc1", urls))
+            datacenters = Datacenters(DatacentersSettings("dc1", urls), new_supervisor())
             async with http_frontends(tmp_path, make_app, shared=[datacenters]) as here:
                 try:
                     yield here, there, datacenters
@@ -123,7 +124,7 @@ async def test_truncated_response_is_not_relayed_as_complete(tmp_path: Path) -> 
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
     url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-    datacenters = Datacenters(DatacentersSettings("dc1", {"dc2": (url,)}))
+    datacenters = Datacenters(DatacentersSettings("dc1", {"dc2": (url,)}), new_supervisor())
     async with http_frontends(tmp_path, make_app, shared=[datacenters]) as here:
         with pytest.raises(aiohttp.ClientError):
             await here.get(f"{WEB}?dc=dc2")

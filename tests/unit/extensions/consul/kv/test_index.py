@@ -51,16 +51,17 @@ def test_sorted_keys_match_a_set(count):
 async def test_changes_during_the_load_are_kept(tmp_path):
     rng, keys = random.Random(1), [b"/k/%04d" % each for each in range(3000)]
     async with serving(tmp_path) as api:
-        node = (await api.opened.world.leader()).member
-        await write(node, TxnRequest(success=[put_op(each, bytes(300)) for each in keys]))
-        await node.linearize()  # The response to a long write can precede its commit.
-        index, writes = KeyIndex(node, b"/k/"), 0
+        context = api.opened.apis["a"].context
+        store = context.store
+        await write(store, TxnRequest(success=[put_op(each, bytes(300)) for each in keys]))
+        await store.linearize()  # The response to a long write can precede its commit.
+        index, writes = KeyIndex(context, b"/k/"), 0
         task = asyncio.create_task(index.run())
         while not index.ready:
             changed, deleted = rng.sample(keys, 2)
-            await write(node, TxnRequest(success=[put_op(changed, b"new"), delete_op(deleted)]))
+            await write(store, TxnRequest(success=[put_op(changed, b"new"), delete_op(deleted)]))
             writes += 1
-        _, values = await read_values(node, keys)
+        _, values = await read_values(store, keys)
         assert writes and index.values(keys) == values
         assert index.under(b"/k/") == [key for key, each in zip(keys, values, strict=True) if each]
         task.cancel()
@@ -72,14 +73,15 @@ async def test_too_much_data_is_left_to_the_store(tmp_path, monkeypatch):
     monkeypatch.setattr(limits, "INDEX_BYTES_MAX", 2000)
     monkeypatch.setattr(limits, "INDEX_RETRY_S", 0.01)
     async with serving(tmp_path) as api:
-        node = (await api.opened.world.leader()).member
-        index = KeyIndex(node, b"/k/")
+        context = api.opened.apis["a"].context
+        store = context.store
+        index = KeyIndex(context, b"/k/")
         task = asyncio.create_task(index.run())
         await until_async(lambda: index.ready)
-        await write(node, TxnRequest(success=[put_op(b"/k/a", bytes(2000)), put_op(b"/k/b", b"")]))
+        await write(store, TxnRequest(success=[put_op(b"/k/a", bytes(2000)), put_op(b"/k/b", b"")]))
         assert (index.row(b"/k/b"), index.under(b"/k/")) == (None, None)
-        assert await index.read([b"/k/b"]) == await read_values(node, [b"/k/b"])
-        await write(node, TxnRequest(success=[delete_op(b"/k/a")]))
+        assert await index.read([b"/k/b"]) == await read_values(store, [b"/k/b"])
+        await write(store, TxnRequest(success=[delete_op(b"/k/a")]))
         await until_async(lambda: index.under(b"/k/") == [b"/k/b"])
         task.cancel()
 
@@ -128,13 +130,15 @@ async def test_long_key_lists_count_against_the_read_budget(tmp_path, monkeypatc
 @on_loop
 async def test_a_large_tree_is_read_at_one_revision(tmp_path):
     async with serving(tmp_path) as api:
-        node = (await api.opened.world.leader()).member
+        store = api.opened.apis["a"].context.store
         keys = [b"/consul/kv/%03d" % each for each in range(150)]
-        await write(node, TxnRequest(success=[put_op(each, bytes(8000)) for each in keys]))
+        await write(store, TxnRequest(success=[put_op(each, bytes(8000)) for each in keys]))
 
         async def change_both_ends():
             while True:
-                await write(node, TxnRequest(success=[put_op(keys[0], b""), put_op(keys[-1], b"")]))
+                await write(
+                    store, TxnRequest(success=[put_op(keys[0], b""), put_op(keys[-1], b"")])
+                )
 
         writers = [asyncio.create_task(change_both_ends()) for _ in range(2)]
         for _ in range(4):
@@ -156,18 +160,18 @@ async def test_a_tree_that_keeps_changing_is_rendered_in_slices(tmp_path, monkey
         return json_body(value, pretty=pretty)
 
     async with serving(tmp_path) as api:
-        node = (await api.opened.world.leader()).member
+        store = api.opened.apis["a"].context.store
         puts = TxnRequest(success=[put_op(b"/consul/kv/%03d" % each, b"") for each in range(30)])
         monkeypatch.setattr(key_index, "json_body", counted)
         monkeypatch.setattr(limits, "PAGE_BYTES", 100)  # two rows
         while not rows_by_slice:  # until the index is loaded
-            await write(node, puts)
+            await write(store, puts)
             await api.get("kv/000")
         for _ in range(2):
-            await write(node, puts)
+            await write(store, puts)
             read = asyncio.create_task(api.get("kv/?recurse"))
             while not read.done():
-                await write(node, puts)
+                await write(store, puts)
             assert list(Counter(each["ModifyIndex"] for each in await read).values()) == [30]
         assert max(rows_by_slice.values()) <= 4
 

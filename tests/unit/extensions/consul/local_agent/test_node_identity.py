@@ -356,9 +356,9 @@ async def test_a_restore_spares_a_node_whose_agent_starts_meanwhile(tmp_path, mo
         empty, write = await save(api), snapshot_restore.write
         await api.put("catalog/register", NODE)
 
-        async def start_agent_and_write(member, request):
+        async def start_agent_and_write(store, request):
             await other.put("catalog/register", {**NODE, "AgentTTL": "1h"})
-            return await write(member, request)
+            return await write(store, request)
 
         monkeypatch.setattr(snapshot_restore, "write", start_agent_and_write)
         await api.put("snapshot", empty)

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from kvstore.api.store import StoreApi
 from kvstore.extensions.consul.app import make_app
-from kvstore.extensions.consul.storage import Leases
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends, http_frontends
 from tests.support.time_limits import until_async
@@ -225,7 +225,8 @@ async def test_abandoned_renewal_does_not_keep_a_session_alive(
 
         monkeypatch.setattr(node.users, "check_renewals", lambda *_: None)  # a stalled member
         monkeypatch.setattr(node.users, "renewable", renewable)
-        abandoned, waiting = (asyncio.create_task(Leases(node).renew(each)) for each in (1, 2))
+        store = StoreApi(node)
+        abandoned, waiting = (asyncio.create_task(store.renew(each, None)) for each in (1, 2))
         await asyncio.sleep(0)
         abandoned.cancel()
         await until_async(lambda: 2 in forwarded)

@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
+from kvstore.api.store import StoreApi
 from kvstore.extensions.consul.model.keys import lease_of
 from kvstore.extensions.consul.sessions.lock_delays import LockDelays
-from kvstore.extensions.consul.storage import Leases
 from kvstore.store.statemachine import write_txn
 from kvstore.store.statemachine.consul.records import DELAYS
 from kvstore.store.statemachine.features import LOCK_DELAYS
@@ -40,7 +40,7 @@ async def test_delay_survives_a_restart_and_ends_under_a_wrong_clock(tmp_path, e
         if end == "destroy":
             await api.put(f"session/destroy/{holder}")
         elif end == "revoke":
-            await Leases(node_of(api)).revoke(lease_of(holder))
+            await StoreApi(node_of(api)).revoke(lease_of(holder), None)
         elif end == "check":
             await api.put("catalog/deregister", {"Node": "n", "CheckID": "up"})
         await until_async(lambda: len(node_of(api).machine.lost_locks), timeout_s=30)

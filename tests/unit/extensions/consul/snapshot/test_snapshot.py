@@ -14,6 +14,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from kvstore.api.store import StoreApi
 from kvstore.errors import TIMEOUT
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.model.instance_data import AGENT_MANAGED, consul_data
@@ -31,7 +32,7 @@ from kvstore.extensions.consul.snapshot.archive import (
     write_archive,
 )
 from kvstore.extensions.consul.snapshot.state import StateReader
-from kvstore.extensions.consul.storage import read_ranges, write
+from kvstore.extensions.consul.storage import write
 from kvstore.frontends.grpc.keys import put_op
 from kvstore.model.instances import Instance, encode
 from kvstore.pb.rpc_pb2 import RangeRequest, TxnRequest
@@ -113,7 +114,9 @@ async def test_restore_replaces_only_consul_data(tmp_path: Path) -> None:
         await registry.register(Instance("default", "after", "1", "10.0.0.2", {"main": 1}))
         imported = instance_of({"Service": "copy", "Port": 1}, "10.0.0.4")
         await registry.register(imported._replace(extra={**imported.extra, "imported_from": "x"}))
-        await write(node, TxnRequest(success=[put_op(b"/consul/kv0", b"x"), put_op(b"app", b"x")]))
+        await write(
+            StoreApi(node), TxnRequest(success=[put_op(b"/consul/kv0", b"x"), put_op(b"app", b"x")])
+        )
         before = node.revision
 
         await api.put("snapshot", archive)
@@ -128,7 +131,7 @@ async def test_restore_replaces_only_consul_data(tmp_path: Path) -> None:
         assert "db/1" in nodes and "added" not in nodes
         assert await api.statuses() == statuses
         assert (await api.get("agent/service/fixed"))["Port"] == 81
-        _, others = await read_ranges(node, [RangeRequest(key=k) for k in (b"/consul/kv0", b"app")])
+        others = [await StoreApi(node).range(RangeRequest(key=k)) for k in (b"/consul/kv0", b"app")]
         assert [each.kvs[0].mod_revision for each in others] == [before, before]
 
         restored = node.revision
@@ -256,11 +259,11 @@ async def test_repeating_a_failed_restore_completes_it(
         await api.put("kv/obsolete", b"x")
         before = node_of(api).revision
 
-        async def fail_second(node: Member, request: TxnRequest) -> int:
-            if node.revision > before:
+        async def fail_second(store: StoreApi, request: TxnRequest) -> int:
+            if store.revision > before:
                 assert (await api.rejected("snapshot", method="GET"))[0] == 429
                 raise TIMEOUT
-            return await write(node, request)
+            return await write(store, request)
 
         with monkeypatch.context() as patch:
             patch.setattr(snapshot_restore, "write", fail_second)
