@@ -9,11 +9,12 @@ from http import HTTPStatus
 from typing import Final, Protocol
 
 from kvstore.base.audit_notes import note_error, note_retry
-from kvstore.errors import EtcdError, detach
+from kvstore.errors import USER_EMPTY, EtcdError, detach
 from kvstore.frontends.http.bodies import UNSUPPORTED_ENCODING
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import NO_HEADERS, Response, header_lines, text_response
 from kvstore.frontends.http.wait import Wait
+from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.member.users import AuthState
 
 _PLAIN_HEADERS: Final = {"X-Content-Type-Options": "nosniff"}
@@ -39,6 +40,8 @@ class _AuthSource(Protocol):
     def state(self) -> AuthState: ...
 
     def is_outdated(self, state: AuthState, /) -> Awaitable[bool]: ...
+
+    def try_catch_up(self) -> Awaitable[None]: ...
 
 
 class HttpApi(ABC):
@@ -67,7 +70,7 @@ class HttpApi(ABC):
                     status = HTTPStatus.UNSUPPORTED_MEDIA_TYPE
                     response = Response(response.body, status, lines=lines)
             denied = response is not None and response.status in _DENIALS
-            if not (denied and source and auth and await source.is_outdated(auth)):
+            if not (denied and source and auth and await _is_outdated(source, auth, error)):
                 if isinstance(error, EtcdError):
                     note_error(error)
                 if response is None:
@@ -83,6 +86,14 @@ class HttpApi(ABC):
     @abstractmethod
     def _error_response(self, request: Request, error: Exception) -> Response | None:
         """Returns the error response for an exception, or None to let it propagate."""
+
+
+async def _is_outdated(source: _AuthSource, auth: AuthState, denial: Exception) -> bool:
+    """Returns whether the cluster has replaced the state under which a request was denied."""
+    if not auth.enabled and denial == USER_EMPTY and PRINCIPAL.get() is not None:
+        # This member has forwarded a renewal unchecked, but the leader requires authentication.
+        await source.try_catch_up()
+    return await source.is_outdated(auth)
 
 
 def plain_text(status: HTTPStatus, text: str) -> Response:

@@ -21,6 +21,7 @@ from tests.support.event_loops import on_loop
 from tests.support.in_process.apis import build_api
 from tests.support.in_process.frontends import http_frontends
 from tests.support.internals import runtime_of
+from tests.unit.extensions.consul.api import json_of
 from tests.unit.extensions.mesh.services.test_identity import write_keys
 from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
 from tests.unit.frontends.grpc.test_users_on_members import change
@@ -178,3 +179,43 @@ async def test_certificate_of_the_first_user(tmp_path: Path, path: str, message:
         )
         assert anonymous == USER_EMPTY
         assert not isinstance(root, Exception)
+
+
+@pytest.mark.parametrize("path", ["session/renew/{}", "agent/check/pass/up"])
+@on_loop
+async def test_consul_renewal_with_an_earlier_token(tmp_path: Path, path: str) -> None:
+    """The leader denies a renewal whose permissions the member has not checked."""
+    async with unsecured(tmp_path) as cluster:
+        put = cluster.frontends.put
+        await cluster.users.add("al", b"/")
+        headers = {"X-Consul-Token": await cluster.users.long_lived_token("al")}
+        await put("/v1/agent/check/register", json={"Name": "up", "TTL": "1h"})
+        await put("/v1/agent/check/pass/up")
+        url = "/v1/" + path.format(json_of(await put("/v1/session/create"))["ID"])
+        async with cluster.lagging():
+            await cluster.users.enable()
+        anonymous, user = await asyncio.gather(
+            put(url, member="b"), put(url, member="b", headers=headers)
+        )
+        assert (anonymous.status, user.status) == (403, 200)
+
+
+@on_loop
+async def test_consul_renewal_with_a_new_role(tmp_path: Path) -> None:
+    """The member has the session's response ready, and must not report the session as missing."""
+    async with unsecured(tmp_path) as cluster:
+        put = cluster.frontends.put
+        await cluster.users.add("al")
+        await cluster.users.add("owner", b"/")
+        al, owner = [
+            {"X-Consul-Token": await cluster.users.long_lived_token(name)}
+            for name in ("al", "owner")
+        ]
+        url = "/v1/session/renew/" + json_of(await put("/v1/session/create"))["ID"]
+        await cluster.users.enable()
+        for _ in range(3):
+            assert (await put(url, member="b", headers=owner)).status == 200
+        assert (await put(url, member="b", headers=al)).status == 404
+        async with cluster.lagging():
+            await cluster.change(AuthChange.USER_GRANT_ROLE, user="al", role="owner")
+        assert (await put(url, member="b", headers=al)).status == 200

@@ -135,13 +135,13 @@ class SessionEndpoints:
         note_kind(None)
         id_ = req.require_name("session")
         session, pair = self._renewed.get(id_), self._index.pair(_key(id_))
-        if session is None or session.pair != pair or req.has("pretty"):
+        # A session may be hidden only because this member has not applied a grant yet.
+        if session is None or session.pair != pair or req.has("pretty") or self._is_hidden(id_):
             return await self._read_and_renew(req, id_, pair)
-        if not self._is_hidden(id_):
-            self._authorizer.require("session", session.node)
-            if await self._store.renew(session.lease, PRINCIPAL.get()):
-                return session.result
-        raise _not_found(id_)
+        self._authorizer.require("session", session.node)
+        if not await self._store.renew(session.lease, PRINCIPAL.get()):
+            raise _not_found(id_)
+        return session.result
 
     async def _read_and_renew(
         self, req: ConsulRequest, id_: str, pair: bytes | None
