@@ -58,10 +58,11 @@ COMPILED = {
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages watch",
     "kvstore/api": "access member registry store",
     "kvstore/extensions/consul": "agent txn",
-    "kvstore/extensions/consul/catalog": "endpoints change_index health lookups nodes rows "
-    "service_rows view",
+    "kvstore/extensions/consul/catalog": "endpoints change_index health lookups nodes "
+    "registration rows service_rows view",
     "kvstore/extensions/consul/checks": "definitions states",
-    "kvstore/extensions/consul/http": "body_fields filtering request response router row_filter",
+    "kvstore/extensions/consul/http": "body_fields consistency filtering request response router "
+    "row_filter",
     "kvstore/extensions/consul/kv": "index watches endpoints operations store",
     "kvstore/extensions/consul/sessions": "endpoints",
     "kvstore/extensions/consul/acl": "access",

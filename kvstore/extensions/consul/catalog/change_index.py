@@ -17,6 +17,7 @@ from kvstore.extensions.consul.catalog.batch_waker import BatchWaker
 from kvstore.frontends.http.wait import Unsubscribe, Wake
 
 type Topic = Hashable
+"""A request can also wait for a frozenset of topics, which changes whenever one of them does."""
 
 _BEYOND_ANY_INDEX: Final = 10**20
 
@@ -37,6 +38,8 @@ class ChangeIndex:
 
     def index(self, topic: Topic) -> int:
         """Returns a revision at or after the topic's last change."""
+        if isinstance(topic, frozenset):
+            return max([self.index(each) for each in topic])
         return self._indexes.get(topic, self._floor)
 
     def advance(self, topics: Iterable[Topic], revision: int) -> None:
@@ -66,16 +69,18 @@ class ChangeIndex:
 
     def subscribe(self, topic: Topic, last_seen: int, wake: Wake) -> Unsubscribe:
         """Calls `wake` once the topic's index exceeds `last_seen`. See `Wait`."""
-        self._waiting.setdefault(topic, {})[wake] = last_seen
+        for each in _parts_of(topic):
+            self._waiting.setdefault(each, {})[wake] = last_seen
         if self.closed or self.index(topic) > last_seen:
             wake(None)
         return partial(self._unsubscribe, topic, wake)
 
     def _unsubscribe(self, topic: Topic, wake: Wake) -> None:
-        waiters = self._waiting[topic]
-        del waiters[wake]
-        if not waiters:
-            del self._waiting[topic]
+        for each in _parts_of(topic):
+            waiters = self._waiting[each]
+            del waiters[wake]
+            if not waiters:
+                del self._waiting[each]
 
     async def wait(self, topic: Topic, last_seen: int, seconds: float) -> None:
         """Like `subscribe`, for a background task. Also returns when the timeout elapses."""
@@ -88,6 +93,10 @@ class ChangeIndex:
         finally:
             timer.cancel()
             unsubscribe()
+
+
+def _parts_of(topic: Topic) -> list[Topic]:
+    return list(topic) if isinstance(topic, frozenset) else [topic]
 
 
 def _wake_older(waiters: dict[Wake, int], index: int) -> None:

@@ -12,16 +12,23 @@ iteration, and `wait_ready` waits for that.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 from urllib.parse import unquote
 
 from kvstore.api.context import ExtensionContext
 from kvstore.errors import NO_SPACE, EtcdError, detach
 from kvstore.extensions.consul.catalog.nodes import TTL_PREFIX, ConsulNode, ttl_key
+from kvstore.extensions.consul.checks.definitions import CheckDefinition
 from kvstore.extensions.consul.storage import Leases, reworded
 from kvstore.frontends.grpc.keys import put_op
-from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX, node_key, node_of_key
+from kvstore.model.names import (
+    CONSUL_CATALOG_PREFIX,
+    NODES_PREFIX,
+    ValidationError,
+    node_key,
+    node_of_key,
+)
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.errors import CONTENDED
@@ -204,13 +211,32 @@ class NodeKeys:
         self._access.permit_change(key)
         return bool(await self._store.keep_alive_async(lease, permitted=True))
 
-    async def report_once(self, node: str, check_id: str, ttl_s: int, renewed: set[int]) -> None:
-        """Like `report`, unless the check's lease is among those that the request has `renewed`.
-        A retry that waited for the renewal again would invite the next conflict."""
-        current = self._leases.get((node, check_id))
-        if current is None or current.ttl_s != ttl_s or current.id not in renewed:
-            await self.report(node, check_id, ttl_s)
-            renewed.add(self.lease_of(node, check_id))
+    async def write_with_leases[T](
+        self,
+        write: Callable[[], Awaitable[T]],
+        node: str,
+        checks: Sequence[CheckDefinition],
+        previous: Sequence[CheckDefinition],
+        renewed: set[int],
+    ) -> T:
+        """Restarts the TTLs of a service's `checks`, and then calls `write`. If either fails,
+        revokes the leases of those that are not among the service's `previous` checks.
+
+        After a `ConflictError`, the leases remain, because the retry needs them, and so may the
+        competing write. The retry skips those that the request has `renewed`, because waiting for
+        them again would invite the next conflict.
+        """
+        try:
+            for check in checks:
+                current = self._leases.get((node, check.id))
+                if current is None or current.ttl_s != check.ttl_s or current.id not in renewed:
+                    await self.report(node, check.id, check.ttl_s)
+                    renewed.add(self.lease_of(node, check.id))
+            return await write()
+        except EtcdError, ValidationError:
+            for check_id in {each.id for each in checks} - {each.id for each in previous}:
+                await self.revoke_check(node, check_id)
+            raise
 
     async def revoke_check(self, node: str, check_id: str) -> None:
         """Revokes the lease of a TTL check that was removed or redefined.

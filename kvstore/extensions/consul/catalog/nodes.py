@@ -127,8 +127,10 @@ class ConsulNode(NamedTuple):
 
     def worst(self) -> tuple[str, str]:
         """Returns the status and output of the worst check."""
-        found = [(each.status, f"{each.definition.id}: {each.output}") for each in self.checks]
-        return max(found, key=lambda each: STATUSES.index(each[0]), default=("passing", ""))
+        if not self.checks:
+            return "passing", ""
+        worst = max(self.checks, key=lambda each: STATUSES.index(each.status))
+        return worst.status, f"{worst.definition.id}: {worst.output}"
 
     def check(self, check_id: str) -> NodeCheck | None:
         """Returns the check with the given ID, or None."""

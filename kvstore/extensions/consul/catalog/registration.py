@@ -12,9 +12,10 @@ can move to another owner and a service to another name.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import copy_context
 from functools import partial, reduce
+from typing import Final
 
 from kvstore.api.context import ExtensionContext
 from kvstore.base.audit_notes import note
@@ -51,16 +52,38 @@ from kvstore.model.checks.addresses import is_host
 from kvstore.model.fields import InstanceName
 from kvstore.model.instances import Instance, check, encode
 from kvstore.model.limits import CHECK_OUTPUT_BYTES_MAX
-from kvstore.model.names import TooLargeError, ValidationError, instance_key, node_key
+from kvstore.model.names import TooLargeError, instance_key, node_key
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.catalog_entries import CatalogEntry
 from kvstore.registry.changes import IF_TERM, InstanceUpdate
 from kvstore.registry.errors import TERM_ENDED
+from kvstore.registry.service import RegisterResult
 from kvstore.registry.write_path import ConflictError
 from kvstore.store.statemachine.auth.principal import MEMBER
 
 type _Owner = ConsulNode | Instance
 """The node or service that a check belongs to."""
+type _Merged = tuple[CatalogEntry | None, Instance | None, Instance, list[CheckRequest], bool]
+"""The entry that had a registration's ID, the service with which it was merged, the stored service,
+its checks with their inherited results, and whether its node had a record."""
+_NO_LEASES: Final[AbstractContextManager[None]] = nullcontext()
+
+
+class _Registration:
+    """The arguments of `Registrar.register`, and what identifies the service."""
+
+    __slots__ = ("checks", "key", "node", "replace_checks", "requested", "service_id", "term")
+
+    def __init__(
+        self, requested: Instance, checks: Sequence[CheckRequest], replace_checks: bool, term: int
+    ) -> None:
+        self.requested = requested
+        self.checks = checks
+        self.replace_checks = replace_checks
+        self.term = term
+        self.node = node_of(requested)
+        self.service_id = service_id_of(requested)
+        self.key = instance_key(requested.name)
 
 
 async def write_or_shorten[V, T](
@@ -68,8 +91,10 @@ async def write_or_shorten[V, T](
 ) -> T:
     """Writes `value`, or `shorten(value)` if a record would be too large. Check output must not
     block a change of a service or its status."""
-    with suppress(TooLargeError):
+    try:
         return await write(value)
+    except TooLargeError:
+        pass
     return await write(shorten(value))
 
 
@@ -104,7 +129,7 @@ class Registrar:
                 checks = definitions_of(entry.valid_instance)
                 leases += entry.lease, *(self._keys.lease_of(node, each.id) for each in checks)
         if not leases:
-            return nullcontext()
+            return _NO_LEASES
         principal = PRINCIPAL.get()
         if self.authorizer.rules is not None:
             entries = filter(None, (self._view.find(node, each) for each in service_ids))
@@ -112,7 +137,7 @@ class Registrar:
             for check_id in check_ids:
                 owners += self._owners_of(node, check_id)
             if not all(map(self._may_write, owners)):
-                return nullcontext()
+                return _NO_LEASES
             context = copy_context()  # these needs must not authorize the request's writes
             for owner in owners:
                 context.run(self.require_write, owner)
@@ -214,69 +239,32 @@ class Registrar:
         await self.catch_up()
         return await write(0)
 
-    async def register(
+    def register(
         self,
         requested: Instance,
         check_requests: Sequence[CheckRequest],
         term: int,
         *,
         replace_checks: bool = False,
-    ) -> Instance:
+    ) -> Awaitable[Instance]:
         """Registers or updates a service from `instance_of`, and returns it as it was stored.
 
         `term` comes from `on_current_state`. Raises `ValidationError`, `ApiError` or `EtcdError`.
         """
-        node, service_id = node_of(requested), service_id_of(requested)
-        keys = [_id_key("check", node, each.definition.id) for each in check_requests]
-        register = partial(self._register, requested, check_requests, replace_checks, term)
-        return await self._registry.run_write(
-            [*keys, _id_key("service", node, service_id)], register
-        )
+        registration = _Registration(requested, check_requests, replace_checks, term)
+        keys = [_id_key("check", registration.node, each.definition.id) for each in check_requests]
+        keys.append(_id_key("service", registration.node, registration.service_id))
+        return self._registry.run_write(keys, partial(self._register, registration))
 
-    async def _register(
-        self,
-        requested: Instance,
-        check_requests: Sequence[CheckRequest],
-        replace_checks: bool,
-        term: int,
-    ) -> Instance:
-        """Merges a registration with the view's state and stores it. If there is a `term`, it
-        stores only a new service, and only in that term."""
-        node, service_id = node_of(requested), service_id_of(requested)
-        renewed: set[int] = set()
-        replaced: CatalogEntry | None = None
-
-        async def attempt() -> tuple[Instance | None, Instance, Sequence[CheckRequest], bool]:
-            nonlocal replaced
-            await self._view.settle()
-            entry = replaced = self._view.find(node, service_id)
-            self.require_registration(requested)
-            if term and entry is not None:
-                raise TERM_ENDED  # there may be nothing to write, which would not confirm the term
-            before = entry.instance if entry is not None else None
-            if before is not None and before.service != requested.service:
-                # A service with the same ID from another API may be a different application.
-                before = before if "node" in consul_data(before) else None
-            if before is not None and before.name != requested.name:
-                self._access.permit_change(instance_key(before.name))
-            now_ms = self._member.wall_ms()
-            checks = [self._inherit(node, service_id, each) for each in check_requests]
-            new = with_checks(requested, checks, before, now_ms, replace=replace_checks)
-            stored_node = self._keys.nodes.get(node)
-            if stored_node is not None:  # never routable on an unhealthy node, even briefly
-                new = after_node_check(new, *stored_node.worst(), now_ms)
-            previous = IF_TERM.set(term)
-            try:
-                stored = await self._put(new, before, renewed, caught_up=not term)
-            finally:
-                IF_TERM.reset(previous)
-            return before, stored, checks, stored_node is not None
-
-        if not term:
+    async def _register(self, registration: _Registration) -> Instance:
+        """Stores a service, and then brings its node and the previous owners of its ID and its
+        checks in line. The caller holds those IDs."""
+        node, service_id, key = registration.node, registration.service_id, registration.key
+        if not registration.term:
             # The service may return to the name of such a leftover, and must then be the newest.
             await self.remove_superseded(node, service_id)
-        before, stored, checks, had_node = await self._registry.run_write(
-            (instance_key(requested.name),), attempt
+        replaced, before, stored, checks, had_node = await self._registry.run_write(
+            (key,), partial(self._merge_and_put, registration, set())
         )
         if replaced is None or replaced.name != stored.name:
             await self._withdraw_if_overtaken(stored.name, replaced)
@@ -287,10 +275,41 @@ class Registrar:
             await self._remove_replaced(replaced, stored)
         if had_node or node in self._keys.nodes:
             await self.apply_node_state(stored, node)
-        if replace_checks and before is not None and in_service_maintenance(before):
+        if registration.replace_checks and before is not None and in_service_maintenance(before):
             await self._set_maintenance(stored, None)  # in Consul, maintenance mode is a check
-        await self._complete_moves(node, service_id, instance_key(stored.name), checks)
+        if checks:
+            await self._complete_moves(node, service_id, key, checks)
         return stored
+
+    async def _merge_and_put(self, registration: _Registration, renewed: set[int]) -> _Merged:
+        """Makes one attempt to merge a registration with the view's state and store it. If it has a
+        term, it stores only a new service, and only in that term."""
+        requested, term = registration.requested, registration.term
+        node, service_id = registration.node, registration.service_id
+        await self._view.settle()
+        entry = self._view.find(node, service_id)
+        self.require_registration(requested)
+        if term and entry is not None:
+            raise TERM_ENDED  # there may be nothing to write, which would not confirm the term
+        before = entry.instance if entry is not None else None
+        if before is not None and before.service != requested.service:
+            # A service with the same ID from another API may be a different application.
+            before = before if "node" in consul_data(before) else None
+        if before is not None and before.name != requested.name:
+            self._access.permit_change(instance_key(before.name))
+        now_ms = self._member.wall_ms()
+        checks = [self._inherit(node, service_id, each) for each in registration.checks]
+        new = with_checks(requested, checks, before, now_ms, replace=registration.replace_checks)
+        stored_node = self._keys.nodes.get(node)
+        if stored_node is not None:  # never routable on an unhealthy node, even briefly
+            status, text = stored_node.worst()
+            new = after_node_check(new, status, text, now_ms)
+        previous = IF_TERM.set(term)
+        try:
+            stored = await self._put(new, before, renewed, caught_up=not term)
+        finally:
+            IF_TERM.reset(previous)
+        return entry, before, stored, checks, stored_node is not None
 
     async def _withdraw_if_overtaken(
         self, name: InstanceName, replaced: CatalogEntry | None
@@ -377,35 +396,33 @@ class Registrar:
         """Stores an instance, restarts the TTLs of its checks and returns it as it was stored. The
         `moved` checks now belong to another service, and keep their leases.
 
-        `new` was derived from the catalog, so a concurrent change raises `ConflictError`. New
-        leases then remain, because the retry needs them, and so may the competing write.
+        `new` was derived from the catalog, so a concurrent change raises `ConflictError`.
         """
-        self._access.permit_change(instance_key(new.name))
-        revision = self._registry.revision_of(new.name)
-        node = node_of(new)
-        own = {each.id: each for each in leased_checks(new)}
-        try:
-            for each in own.values():
-                await self._keys.report_once(node, each.id, each.ttl_s, renewed)
-            result = await write_or_shorten(
-                partial(
-                    self._registry.register,
-                    persistent=not new.ttl_s,
-                    portless=True,
-                    caught_up=caught_up,
-                    only_at=revision,
-                ),
-                new,
-                with_short_output,
+        name = new.name
+        self._access.permit_change(instance_key(name))
+        register = partial(self._register_at, self._registry.revision_of(name), caught_up)
+        if leased := leased_checks(new):
+            write = partial(write_or_shorten, register, new, with_short_output)
+            previous = definitions_of(before) if before is not None else []
+            result = await self._keys.write_with_leases(
+                write, node_of(new), leased, previous, renewed
             )
-        except EtcdError, ValidationError:
-            old = definitions_of(before) if before is not None else []
-            for id_ in own.keys() - {each.id for each in old}:
-                await self._keys.revoke_check(node, id_)
-            raise
-        if result.entry.instance is not before:
-            await self._revoke_checks(before, {*own, *moved})
+        else:
+            result = await write_or_shorten(register, new, with_short_output)
+        if before is not None and result.entry.instance is not before:
+            await self._revoke_checks(before, [*(each.id for each in leased), *moved])
         return result.entry.valid_instance
+
+    def _register_at(
+        self, revision: int, caught_up: bool, instance: Instance
+    ) -> Awaitable[RegisterResult]:
+        return self._registry.register(
+            instance,
+            persistent=not instance.ttl_s,
+            portless=True,
+            caught_up=caught_up,
+            only_at=revision,
+        )
 
     async def _revoke_checks(self, before: Instance | None, left: Collection[str] = ()) -> None:
         """Revokes the leases of removed TTL checks."""

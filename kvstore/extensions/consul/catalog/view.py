@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from kvstore.api.context import ExtensionContext
 from kvstore.extensions.consul.catalog.change_index import ChangeIndex, Topic
@@ -76,55 +76,49 @@ def node_dependency(name: str) -> str:
 _NODE_TOPICS: Final = frozenset((NODES, topic_of("state", "passing"), topic_of("state", ANY_STATE)))
 """Topics that change when a node is added or removed, because each node has a `serfHealth`
 check."""
+_PLACEMENT: Final[Topic] = "placement"
+"""Changes when an instance joins or leaves a node."""
 USER_TOPICS: Final[Mapping[Topic, Topic]] = {
-    each: ("user", each)
+    each: frozenset((each, _PLACEMENT))
     for each in (*_NODE_TOPICS, *[topic_of("state", name) for name in STATUSES])
 }
 """Replaces the topics of lists across nodes for users. A user sees the nodes that have a service
-which the user may read, so these also advance when an instance joins or leaves a node."""
+which the user may read, so these lists also depend on the placement of instances."""
 
 
-type _Checks = Mapping[str, tuple[Any, ...]]
+type _Checks = dict[str, tuple[Any, ...]]
 """Each check's status and other client-visible fields, by check ID."""
 
 
-def _visible_checks(states: Iterable[CheckState], *service: Any) -> _Checks:
+def _visible_checks(states: list[CheckState], service: object = None) -> _Checks:
     """Returns the client-visible fields of checks, including those of their service."""
-    return {each.definition.id: (each.status, each, *service) for each in states}
+    return {each.definition.id: (each.status, each, service) for each in states}
 
 
 def _is_failing(checks: _Checks) -> bool:
     return any(fields[0] != "passing" for fields in checks.values())
 
 
-class _VisibleInstance(NamedTuple):
+class _VisibleInstance:
     """What the indexes need to know about an instance."""
 
-    node: str
-    node_address: str
-    service_id: str
-    name: str
-    tags: Sequence[str]
-    checks: _Checks
-    defined: frozenset[str]
-    """IDs of the checks that clients defined and can update."""
-    is_timed: bool
-    """Whether a check has a TTL or a deregistration timeout."""
+    __slots__ = (
+        "checks", "defined", "is_timed", "name", "node", "node_address", "service_id", "tags",
+    )  # fmt: skip
 
-
-def _visible_instance(instance: Instance) -> _VisibleInstance:
-    name, tags, definitions = service_name_of(instance), tags_of(instance), definitions_of(instance)
-    node, service_id = node_of(instance), service_id_of(instance)
-    return _VisibleInstance(
-        node,
-        node_address_of(instance),
-        service_id,
-        name,
-        tags,
-        _visible_checks(checks_of(instance, definitions), node, service_id, name, tags),
-        frozenset([each.id for each in definitions]),
-        any(each.after_s != 0 or each.ttl_s != 0 for each in definitions),
-    )
+    def __init__(self, instance: Instance) -> None:
+        self.node = node_of(instance)
+        self.node_address = node_address_of(instance)
+        self.service_id = service_id_of(instance)
+        self.name = service_name_of(instance)
+        self.tags = tags_of(instance)
+        definitions = definitions_of(instance)
+        service = self.node, self.service_id, self.name, self.tags
+        self.checks = _visible_checks(checks_of(instance, definitions), service)
+        self.defined = {each.id for each in definitions}
+        """IDs of the checks that clients defined and can update."""
+        self.is_timed = any(each.after_s != 0 or each.ttl_s != 0 for each in definitions)
+        """Whether a check has a TTL or a deregistration timeout."""
 
 
 def _same_service(then: Instance, now: Instance) -> bool:
@@ -348,58 +342,42 @@ class ConsulView:
         then = self._instances.get(name)
         if now is then:
             return
-        before = _visible_instance(then) if then is not None else None
-        after = _visible_instance(now) if now is not None else None
-        nodes = [each.node for each in (before, after) if each is not None]
-        derived = {
-            each: self._derived_address(each) for each in nodes if each not in self.keys.nodes
-        }
         if now is None:
             del self._instances[name]
         else:
             self._instances[name] = now
-        topics: set[Topic] = set()
+        before = _VisibleInstance(then) if then is not None else None
+        after = _VisibleInstance(now) if now is not None else None
+        label = name.service
+        topics = _status_topics(label, before, after)
         if then is None or now is None or not _same_service(then, now):
-            topics = {SERVICES, topic_of("catalog", name.service), topic_of("health", name.service)}
-            self._count(name.service, before, after)
-            topics |= self._update_node_index(name, before, after)
-        if then is not None and now is not None and then.stale != now.stale:
-            topics.add(topic_of("health", name.service))  # `?passing` omits instances on standby
-        topics |= self._update_check_index(name, before, after)
-        topics |= _status_topics(name.service, before, after)
+            topics += [SERVICES, topic_of("catalog", label), topic_of("health", label)]
+            self._count(label, before, after)
+            topics += self._update_node_index(name, before, after)
+        elif then.stale != now.stale:
+            topics.append(topic_of("health", label))  # `?passing` omits instances on standby
+        self._update_check_index(name, before, after)
         if after is not None and after.is_timed:
             self.timed[name] = None
         else:
             self.timed.pop(name, None)
         self._update_agent_managed(name, now)
         self._update_failing(name, before, after)
-        topics |= self._invalidate_instance(name, nodes, derived)
-        if before is None or after is None or before.node != after.node:
-            topics.update(USER_TOPICS.values())
-        self._advance(topics, revision)
-
-    def _advance(self, topics: set[Topic], revision: int) -> None:
-        topics.update([USER_TOPICS[each] for each in topics if each in USER_TOPICS])
+        self._invalidate_instance(label, before, after)
         self.change_index.advance(topics, revision)
 
     def _invalidate_instance(
-        self, name: InstanceName, nodes: Iterable[str], derived: Mapping[str, str | None]
-    ) -> set[Topic]:
-        """Removes the cached responses that indexing an instance has outdated. `nodes` are its old
-        and new node, and `derived` has the previous addresses of those that have no record.
-        Returns the topics affected by a change of those addresses."""
-        topics: set[Topic] = set()
+        self, label: str, before: _VisibleInstance | None, after: _VisibleInstance | None
+    ) -> None:
+        """Removes the cached responses that indexing an instance has outdated."""
+        if not self._responses.size:
+            return
         self._responses.invalidate(ANY_CHANGE)
-        self._responses.invalidate(service_dependency(name.service))
-        for node in nodes:
-            self._invalidate_if_failing(node)
-            if node in derived and derived[node] != self._derived_address(node):
-                self._node_names = None
-                self._invalidate_node(node)
-                topics |= self._attribute_topics(node)
-            else:
-                self._responses.invalidate(node_dependency(node))
-        return topics
+        self._responses.invalidate(service_dependency(label))
+        for visible in (before, after):
+            if visible is not None:
+                self._invalidate_if_failing(visible.node)
+                self._responses.invalidate(node_dependency(visible.node))
 
     def _attribute_topics(self, node: str) -> set[Topic]:
         """Returns the topics affected by a change of a node's attributes."""
@@ -425,7 +403,9 @@ class ConsulView:
         self, label: str, before: _VisibleInstance | None, after: _VisibleInstance | None
     ) -> None:
         """Updates the service's name and tag counts."""
-        service = self._services.setdefault(label, _ServiceCounts())
+        service = self._services.get(label)
+        if service is None:
+            service = self._services[label] = _ServiceCounts()
         for visible, by in ((after, 1), (before, -1)):
             distinct = len(service.names) + len(service.tags)
             if visible is not None:
@@ -437,43 +417,60 @@ class ConsulView:
 
     def _update_node_index(
         self, name: InstanceName, before: _VisibleInstance | None, after: _VisibleInstance | None
-    ) -> set[Topic]:
-        """Moves an instance from its old node to its new one. Returns the affected node topics."""
-        topics: set[Topic] = set()
+    ) -> list[Topic]:
+        """Moves an instance from its old node to its new one, and drops a node that has no services
+        left. Returns the affected topics."""
+        topics: list[Topic] = []
+        if before is None or after is None or before.node != after.node:
+            topics.append(_PLACEMENT)
         if after is not None:
-            on_node = self._nodes.get(after.node, _NONE)
-            if on_node is _NONE:
+            on_node = self._nodes.get(after.node)
+            if on_node is None:
                 on_node = self._nodes[after.node] = _NodeIndex()
-                topics.update(_NODE_TOPICS)
+                topics += _NODE_TOPICS
             on_node.put(after.service_id, name)
-            _add(on_node.addresses, after.node_address, 1)
-            topics.add(topic_of("node", after.node))
+            topics += self._count_on_node(after, 1)
         if before is not None:
-            topics.add(topic_of("node", before.node))
             on_node = self._nodes[before.node]
-            _add(on_node.addresses, before.node_address, -1)
             if after is None or (before.node, before.service_id) != (after.node, after.service_id):
                 on_node.remove(before.service_id, name)
+            topics += self._count_on_node(before, -1)
+            if not on_node.services:
+                del self._nodes[before.node]
+                topics += _NODE_TOPICS
+        return topics
+
+    def _count_on_node(self, visible: _VisibleInstance, by: int) -> list[Topic]:
+        """Adds (1) or removes (-1) the address that an instance has recorded for its node. Returns
+        the affected topics, which are many if the node's own address is derived from it."""
+        node = visible.node
+        addresses = self._nodes[node].addresses
+        distinct = len(addresses)
+        _add(addresses, visible.node_address, by)
+        topics = [topic_of("node", node)]
+        if (
+            len(addresses) != distinct
+            and node not in self.keys.nodes
+            and all(visible.node_address <= each for each in addresses)
+        ):
+            self._node_names = None
+            self._invalidate_node(node)
+            topics += self._attribute_topics(node)
         return topics
 
     def _update_check_index(
         self, name: InstanceName, before: _VisibleInstance | None, after: _VisibleInstance | None
-    ) -> set[Topic]:
-        """Updates the check index and drops a node that has no services left."""
+    ) -> None:
         if after is not None:
             for check_id in after.defined:
                 self._nodes[after.node].checks.setdefault(check_id, {})[name] = None
         if before is not None and before.node in self._nodes:
-            on_node = self._nodes[before.node]
-            left = after.defined if after is not None and after.node == before.node else ()
-            for check_id in before.defined.difference(left):
-                del on_node.checks[check_id][name]
-                if not on_node.checks[check_id]:
-                    del on_node.checks[check_id]
-            if not on_node.services:
-                del self._nodes[before.node]
-                return set(_NODE_TOPICS)
-        return set()
+            checks = self._nodes[before.node].checks
+            for check_id in before.defined:
+                if after is None or after.node != before.node or check_id not in after.defined:
+                    del checks[check_id][name]
+                    if not checks[check_id]:
+                        del checks[check_id]
 
     def _update_failing(
         self, name: InstanceName, before: _VisibleInstance | None, after: _VisibleInstance | None
@@ -531,7 +528,7 @@ class ConsulView:
         if then != now:
             topics |= {topic_of("health", service) for service in services}
             topics |= _states(then, now)
-        self._advance(topics, revision)
+        self.change_index.advance(topics, revision)
 
 
 def _attributes(node: ConsulNode) -> tuple[Any, ...]:
@@ -551,11 +548,11 @@ def _states(then: _Checks, now: _Checks) -> set[Topic]:
 
 def _status_topics(
     label: str, before: _VisibleInstance | None, after: _VisibleInstance | None
-) -> set[Topic]:
+) -> list[Topic]:
     """Returns the topics affected by changes to an instance's checks."""
     then = before.checks if before is not None else {}
     now = after.checks if after is not None else {}
     if then == now:
-        return set()
-    nodes = {topic_of("node", each.node) for each in (before, after) if each is not None}
-    return {topic_of("health", label), topic_of("checks", label)} | nodes | _states(then, now)
+        return []
+    nodes = [topic_of("node", each.node) for each in (before, after) if each is not None]
+    return [topic_of("health", label), topic_of("checks", label), *nodes, *_states(then, now)]

@@ -38,7 +38,7 @@ from kvstore.extensions.consul.model.instance_data import (
 from kvstore.extensions.consul.model.services import service_id_of, service_name_of, status_of
 from kvstore.model.checks.spec import Check, GrpcProbe, HttpProbe, TcpProbe
 from kvstore.model.fields import Status
-from kvstore.model.instances import Instance, Reason
+from kvstore.model.instances import Instance, Reason, replaced
 from kvstore.model.limits import (
     CHECK_OUTPUT_BYTES_MAX,
     CHECKS_MAX,
@@ -53,6 +53,7 @@ _MAINTENANCE_STATUSES: Final = (Status.DRAINING, Status.OUT_OF_SERVICE)
 _NODE: Final = "_node"
 """Name of the result that holds the node's worst check."""
 _STATES: Final = {str(each): consul_status(each) for each in Status}
+_SEVERITY: Final = {status: rank for rank, status in enumerate(STATUSES)}
 NO_REASON: Final = "no reason was given"
 OUTPUT_TOO_LARGE: Final = "too large for the catalog"
 SERVICE_MAINTENANCE: Final = "_service_maintenance:"
@@ -110,8 +111,11 @@ def checks_of(
         found.append(CheckState(CheckDefinition(id_, name, "maintenance", reason), "critical"))
         return found
     status = consul_status(instance.status)
-    worst = max([_node_status(instance), *[each.status for each in found]], key=STATUSES.index)
-    if status and STATUSES.index(status) < STATUSES.index(worst):
+    worst = _node_status(instance)
+    for state in found:
+        if _SEVERITY[state.status] > _SEVERITY[worst]:
+            worst = state.status
+    if status and _SEVERITY[status] < _SEVERITY[worst]:
         # A status override takes precedence over the check results.
         return [each._replace(status=status) for each in found]
     if status and (status != worst or not (definitions or "node" in consul_data(instance))):
@@ -138,6 +142,8 @@ def _node_status(instance: Instance) -> str:
 
 def _check_states(instance: Instance, definitions: Sequence[CheckDefinition]) -> list[CheckState]:
     """Returns the check states based only on the stored results."""
+    if not definitions:
+        return []
     results = instance.results
     heartbeat = heartbeat_check(instance, definitions)
     run = {check.title: check for check in instance.checks}
@@ -254,7 +260,8 @@ def with_checks(
         stored = consul_data(before)
         extra.update((name, stored[name]) for name in MAINTENANCE_FIELDS if name in stored)
     return _with_ttl_and_status(
-        requested._replace(
+        replaced(
+            requested,
             extra={**requested.extra, CONSUL_KEY: extra},
             checks=tuple(probes.values()),
             # Empty results clear the stored ones.
@@ -286,7 +293,7 @@ def _with_ttl_and_status(instance: Instance, definitions: Sequence[CheckDefiniti
     now = instance.ttl_s, instance.grace_s, instance.silent, instance.reported
     if now == (ttl_s, grace_s, False, reported):
         return instance
-    return instance._replace(ttl_s=ttl_s, grace_s=grace_s, silent=False, reported=reported)
+    return replaced(instance, ttl_s=ttl_s, grace_s=grace_s, silent=False, reported=reported)
 
 
 def _worst(instance: Instance, definitions: Sequence[CheckDefinition]) -> Status:

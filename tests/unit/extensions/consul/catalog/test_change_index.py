@@ -54,3 +54,16 @@ async def test_only_waiters_with_older_index_wake() -> None:
     await asyncio.gather(*tasks[1:3])
     await index.wait("a", 1_000, 60)
     assert waiting() == 0
+
+
+def test_a_set_of_topics_changes_with_each_of_them() -> None:
+    index, both = ChangeIndex(), frozenset("ab")
+    for revision, topic in enumerate("ab", 2):
+        woken: list[object] = []
+        unsubscribe = index.subscribe(both, index.index(both), woken.append)
+        index.advance("c", revision)
+        assert not woken
+        index.advance(topic, revision)
+        assert (woken, index.index(both)) == ([None], revision)
+        unsubscribe()
+    assert not index._waiting

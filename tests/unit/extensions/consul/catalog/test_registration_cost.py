@@ -84,6 +84,7 @@ async def test_concurrent_registrations_share_entries(tmp_path: Path) -> None:
             assert len((await api(member).get("catalog/node/one?consistent"))["Services"]) == 12
 
 
+@pytest.mark.patches
 @on_loop
 async def test_a_deposed_leader_does_not_register_from_its_stale_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
