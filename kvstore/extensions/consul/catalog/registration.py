@@ -891,7 +891,8 @@ class Registrar:
         if len(owners) > 1:
             owners = list(filter(self._may_write, owners)) or owners[:1]
         is_updated = False
-        for owner in reversed(owners):  # the owner that the ID refers to is last, and sets the TTL
+        # The owner that the ID refers to is last, and sets the TTL. mypyc fails on `reversed` here.
+        for owner in owners[::-1]:
             is_updated = await self._update_copy(
                 node, owner, check_id, status, output, store_output
             )
