@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import AsyncMock
 
 import dns.message
 import dns.rcode
@@ -435,3 +436,16 @@ async def test_answers_without_a_leader_are_stale_until_there_is_one() -> None:
         dc2.pages.clear()
         await asyncio.sleep(limits.REMOTE_UNWATCHED_S)
         await until_async(lambda: desk.text(THERE).endswith(" 5 IN A 10.2.0.1"))
+
+
+@on_loop
+async def test_a_failed_watch_is_reported_and_replaced(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with datacenter_setup() as (desk, dc2, _):
+        dc2.put("payment", dc2.instance("a"))
+        with monkeypatch.context() as patch:
+            patch.setattr(desk.cache, "_fetch", AsyncMock(side_effect=RuntimeError("injected")))
+            desk.responder.respond(dns.message.make_query(THERE, "A").to_wire(), udp=False)
+            await until_async(lambda: "task 'remote services' failed" in caplog.text)
+        assert await desk.addresses(THERE) == ["10.2.0.1"]
