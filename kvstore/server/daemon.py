@@ -187,7 +187,9 @@ class _Server:
         startup.record_crashes(config.member.data_dir)
         # Starting the member can take hours, so serve HTTP probes meanwhile.
         probed, tls = [*ports.http, *ports.metrics], self._tls_acceptor("http")
-        async with serving_probes(probed, tls, config.origin_policy, lambda: member.waits_for):
+        async with serving_probes(
+            member, probed, tls, config.origin_policy, lambda: member.waits_for, has_started=False
+        ):
             await startup.start_member(member, config)
         self._member_stack.push_async_callback(member.stop)
         startup.record_crashes(config.member.data_dir)

@@ -18,7 +18,7 @@ from kvstore.api.additions import Routes
 from kvstore.base.async_import import load
 from kvstore.base.network.listeners import BACKLOG
 from kvstore.base.network.origins import OriginPolicy
-from kvstore.base.tasks import cancel_and_wait, in_background
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.frontends.grpc.http2.http_stream import HttpStream
 from kvstore.security.settings import TlsWrapper
 from kvstore.server.binding import Listener, Ports, tls_wrapper
@@ -210,19 +210,23 @@ class _EarlyConnection(asyncio.Protocol):
 
 
 def serving_probes(
+    member: Member,
     listeners: Sequence[Listener],
     tls: TlsWrapper | None,
     policy: OriginPolicy,
     waits_for: Callable[[], str],
-    member: Member | None = None,
+    *,
+    has_started: bool,
 ) -> contextlib.AbstractAsyncContextManager[None]:
     """Serves health probes on the bound sockets while the context is active, and leaves them open.
 
     An initial member may wait hours for its peers, and a large store may need a rebuild. Liveness
-    probes must pass meanwhile, so that the process is not killed. If a started `member` is given,
+    probes must pass meanwhile, so that the process is not killed. If the member `has_started`,
     /metrics is served too.
     """
-    return in_background(lambda: _serve_probes(listeners, tls, policy, waits_for, member), "probes")
+    started_member = member if has_started else None
+    serve = partial(_serve_probes, listeners, tls, policy, waits_for, started_member)
+    return member.supervisor.running("startup probes", serve)
 
 
 async def _serve_probes(

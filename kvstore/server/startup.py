@@ -206,8 +206,9 @@ async def catch_up(
         urls = config.client_urls if config.http_on_client_urls else ()
         client = bind_listeners(urls, "listen-client-urls", temporary)
         listeners = [*ports.http, *ports.metrics, *client]
+        waits_for = partial(_waits_for, member)
         async with serving_probes(
-            listeners, tls, config.origin_policy, partial(_waits_for, member), member
+            member, listeners, tls, config.origin_policy, waits_for, has_started=True
         ):
             await wait_for_data(member)
             if needs_authentication:
