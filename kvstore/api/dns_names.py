@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 class DnsNames:
     """The names of a DNS server. See `ServeApi.dns_names`.
 
-    The server has any number of zones, but only one answer builder and one source of each kind.
+    The server has any number of zones and sources, but only one answer builder.
     """
 
     def __init__(self, server: DnsServer) -> None:
@@ -43,12 +43,12 @@ class DnsNames:
         self._responder.use_builder(builder)
 
     def use_queries(self, source: QuerySource) -> None:
-        """Sets the source of prepared queries."""
-        self._responder.queries = source
+        """Adds a source of prepared queries."""
+        self._responder.query_sources.append(source)
 
     def use_remote(self, source: RemoteSource) -> None:
-        """Sets the source of the services in other datacenters."""
-        self._responder.remote = source
+        """Adds a source of the services in other datacenters."""
+        self._responder.remote_sources.append(source)
 
     def run_job(self, job: Iterator[None]) -> None:
         """Runs the steps of a long job within the share of the event loop that DNS may use."""

@@ -95,8 +95,10 @@ class Responder:
         cache miss builds the page that was missing."""
         self._waiting: dict[ServiceName, list[Callable[[], None]]] = {}
         self._waiters = 0
-        self.remote: RemoteSource | None = None
-        self.queries: QuerySource | None = None
+        self.remote_sources: list[RemoteSource] = []
+        """The sources of other datacenters' services. The first that has an answer provides it."""
+        self.query_sources: list[QuerySource] = []
+        """The sources of prepared queries. Each receives the name that the previous returned."""
         self.ttl_tracker = TtlTracker()
         self.on_denied: Callable[[str, ServiceName | None], None] | None = None
         """Called with the client's address for each query that the DNS user may not make. The
@@ -273,9 +275,8 @@ class Responder:
         ):
             return None
         is_local_query = parsed.target is NameKind.QUERY and not parsed.datacenter
-        queries = self.queries if is_local_query else None
-        if queries is not None:
-            resolved = queries.resolve(parsed, client)
+        if is_local_query:
+            resolved = self._resolve_query(parsed, client)
             if resolved is None:
                 return None
             parsed = resolved
@@ -289,9 +290,20 @@ class Responder:
         if report and answer is not None and named and not self.authorized_catalog.may_read(named):
             report(client, named)
             answer.uncacheable = True  # so that the next denial is reported too
-        if answer is not None and queries is not None:
-            queries.add_dependencies(answer, parsed)
+        if answer is not None and is_local_query:
+            for source in self.query_sources:
+                source.add_dependencies(answer, parsed)
         return answer
+
+    def _resolve_query(self, parsed: ParsedName, client: str) -> ParsedName | None:
+        """Returns `parsed` with the service that its prepared query selects, if there is one.
+        Returns None until the queries have been loaded."""
+        for source in self.query_sources:
+            resolved = source.resolve(parsed, client)
+            if resolved is None:
+                return None
+            parsed = resolved
+        return parsed
 
     def _follow_aliases(
         self, answer: DnsAnswer, name: bytes, kind: int, client: str, *, may_wait: bool
@@ -317,18 +329,31 @@ class Responder:
 
     def _answer(self, parsed: ParsedName, name: bytes, kind: int) -> DnsAnswer | Deferred | None:
         """Returns a local or remote answer, or None if no data is available."""
-        remote, page_seed = self.remote, self._page_seed
+        sources, page_seed = self.remote_sources, self._page_seed
         service = parsed.service
-        if remote is not None and parsed.datacenter and parsed.target is NameKind.QUERY:
-            return remote.answer(parsed, name, kind, page_seed)
-        if remote is None or service is None or not self.authorized_catalog.may_read(service):
+        if sources and parsed.datacenter and parsed.target is NameKind.QUERY:
+            return self._remote_answer(parsed, name, kind)
+        if not sources or service is None or not self.authorized_catalog.may_read(service):
             return self._answers.answer(parsed, name, kind, page_seed)
         if parsed.datacenter:
-            return remote.answer(parsed, name, kind, page_seed)
+            return self._remote_answer(parsed, name, kind)
         local = self._answers.answer(parsed, name, kind, page_seed)
         if local.rcode is not Rcode.NXDOMAIN:
             return local
-        return remote.fail_over(local, self._catalog.service(service), parsed, name, kind)
+        for source in sources:
+            answer = source.fail_over(local, self._catalog.service(service), parsed, name, kind)
+            if answer is not local:
+                return answer
+        return local
+
+    def _remote_answer(
+        self, parsed: ParsedName, name: bytes, kind: int
+    ) -> DnsAnswer | Deferred | None:
+        for source in self.remote_sources:
+            answer = source.answer(parsed, name, kind, self._page_seed)
+            if answer is not None:
+                return answer
+        return None
 
     def _error_response(self, query: Query, rcode: Rcode) -> bytes:
         self._counts.types[query.question[-4] << 8 | query.question[-3]] += 1

@@ -75,7 +75,7 @@ def serving(catalog: Sequence[Instance], **settings: Any) -> ResponderHarness:
         assert query is not None
         queries._queries[name.encode()] = query
     queries.version = 1
-    harness.responder.queries = queries
+    harness.responder.query_sources.append(queries)
     return harness
 
 
