@@ -172,10 +172,6 @@ class AccessApi:
         """Raises if authentication is enabled and a client is anonymous or has logged out."""
         self._api.interceptors.require_user(principal)
 
-    def require_valid_user(self, principal: Principal | None) -> Awaitable[None]:
-        """Like `require_user`, but also raises for an outdated JWT or an unknown user."""
-        return self._api.interceptors.require_valid_user(principal)
-
     # ---- secrets ---------------------------------------------------------------------------
 
     @property

@@ -173,15 +173,11 @@ class RegistryApi:
         """Returns a service's instances at a time. Raises OUT_OF_RANGE before the history."""
         return self._service.history.at(name, time_ms=time_ms)
 
-    @property
-    def vacant_services(self) -> Collection[ServiceName]:
-        """A live view of the services that have lost their last instance. It is empty until
-        `load_vacant_services` has been called."""
+    async def vacant_services(self) -> Collection[ServiceName]:
+        """Returns a live view of the services that have lost their last instance. The first call
+        reads the recent history."""
+        await self._catalog.vacant.load()
         return self._catalog.vacant.names
-
-    def load_vacant_services(self) -> Awaitable[None]:
-        """Reads the recent history for `vacant_services`. Idempotent."""
-        return self._catalog.vacant.load()
 
     def subscribe_to_vacant_services(
         self, callback: Callable[[Collection[ServiceName]], None]
@@ -222,7 +218,7 @@ class RegistryApi:
         self, subscribers_of: Callable[[ServiceName], Iterable[AckingSubscriber]]
     ) -> None:
         """Makes drains and deregistrations wait for the acknowledgments of these proxies too."""
-        self._service.subscribers.proxies = subscribers_of
+        self._service.subscribers.proxy_sources.append(subscribers_of)
 
     @property
     def awaits_acknowledgments(self) -> bool:

@@ -225,7 +225,7 @@ async def test_cleanups_spare_rewritten_records(tmp_path):
             await asyncio.gather(
                 delete_orphaned_notes(follower.member, b"/consul/kv/"),
                 AclStore(follower.member, "dc1").delete_expired(2),
-                retention.delete_old_records(follower.member),
+                mesh.clean_up(follower.member),
             )
         assert node.users.last_index == index + 3, "each cleanup tried to delete"
         assert (await api.get("kv/key"))[0]["Flags"] == 8

@@ -10,11 +10,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.api.context import Component, ExtensionContext
 from kvstore.api.dns_names import DnsNames
-from kvstore.api.unconverted import Unconverted
 from kvstore.base.async_import import load
 from kvstore.base.parsing.go_values import format_duration
 from kvstore.extensions.mesh.ext_authz.service import QuotaService
@@ -22,14 +21,11 @@ from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.services.gateway import GatewayService
 from kvstore.extensions.mesh.services.identity import IdentityConfig, IdentityService
 from kvstore.extensions.mesh.services.identity_store import AuthorityStore
-from kvstore.extensions.mesh.services.mesh import MeshApi, MeshComponents
+from kvstore.extensions.mesh.services.mesh import MeshApi
 from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
 from kvstore.extensions.mesh.services.retention import delete_old_records
 from kvstore.extensions.mesh.xds.service import DiscoveryService
-from kvstore.frontends.grpc.services.method_table import GrpcApi
-from kvstore.registry.service import RegistryService
 from kvstore.server.settings import Settings, reject_if
-from kvstore.store.member.member import Member
 
 _MESH_DOMAIN: Final = re.compile(r"[a-z0-9]([a-z0-9._-]{0,253}[a-z0-9])?")
 """The syntax of a SPIFFE trust domain."""
@@ -59,36 +55,43 @@ def build_identity_config(settings: Settings) -> IdentityConfig:
     return IdentityConfig(domain, ttl_s)
 
 
-def add_services(
-    api: GrpcApi, member: Member, registry: RegistryService | None, identities: IdentityConfig
-) -> None:
-    """Registers the RPCs for certificates and, with a registry, for resources and API keys."""
-    table, interceptors = api.table, api.interceptors
-    authorities = AuthorityStore(member, api.secrets.cipher)
-    api.secrets.others.append(authorities)
-    IdentityService(member, interceptors, authorities, identities).register(table)
-    if registry is not None and api.members is not None:
-        mesh = MeshComponents(
-            MeshConfigSource(registry.catalog, identities.domain), ProxyCollector(member)
-        )
-        MeshApi(registry, interceptors, *api.parts.add(mesh)).register(table)
-        api.parts.add(GatewayService(member, interceptors, api.members)).register(table)
+def add_identity_service(context: ExtensionContext, identities: IdentityConfig) -> None:
+    """Serves the RPCs for workload certificates."""
+    authorities = AuthorityStore(context.store, context.access.cipher)
+    context.access.add_encrypted_store(authorities)
+    context.serve.rpcs(IdentityService(context, authorities, identities))
+
+
+class ProxyServices(NamedTuple):
+    """The services that Envoy and proxyless gRPC clients call."""
+
+    discovery: DiscoveryService
+    quotas: QuotaService
+
+
+def add_admin_services(context: ExtensionContext, domain: str) -> ProxyServices:
+    """Serves the RPCs for resources and API keys. Returns the services on which they report, and
+    which the caller registers."""
+    config = MeshConfigSource(context.registry, domain)
+    discovery = DiscoveryService(context, config)
+    quotas = QuotaService(context)
+    proxies = context.member.share(ProxyCollector(context.member, discovery))
+    context.serve.rpcs(MeshApi(context, config, proxies))
+    context.serve.rpcs(GatewayService(context, quotas.write_usage))
+    return ProxyServices(discovery, quotas)
 
 
 @asynccontextmanager
 async def _running(identities: IdentityConfig, context: ExtensionContext) -> AsyncIterator[None]:
-    old = Unconverted(context)
-    api, registry = old.api, old.registry
-    identities = replace(identities, users_authorities=context.access.trusted_cas)
-    add_services(api, old.member, registry, identities)
-    discovery, quotas = DiscoveryService(registry, api), QuotaService(registry, api)
+    add_identity_service(context, replace(identities, users_authorities=context.access.trusted_cas))
+    discovery, quotas = add_admin_services(context, identities.domain)
     discovery.register()
     quotas.register()
     context.member.metrics.register(quotas)
     context.member.metrics.register(discovery)
     context.serve.on_shutdown(discovery.close)
     context.serve.dns_names(partial(_serving_names, context))
-    cleanup = partial(delete_old_records, old.member)
+    cleanup = partial(delete_old_records, context.store, context.member)
     try:
         async with context.member.cleaning_up("mesh cleanup", cleanup):
             yield

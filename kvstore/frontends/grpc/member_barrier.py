@@ -33,13 +33,13 @@ class MemberBarrier:
     async def wait_applied(self, revision: int) -> list[int]:
         """Waits until every member has applied `revision`. Returns the IDs of members that did not
         confirm in time."""
-        return await self.broadcast(APPLIED_METHOD, revision)
+        return await self._broadcast(APPLIED_METHOD, revision)
 
     async def catch_up(self) -> None:
         """Waits until every member that responds in time has applied all acknowledged entries."""
-        await self.broadcast(_CATCH_UP_METHOD, 0)
+        await self._broadcast(_CATCH_UP_METHOD, 0)
 
-    async def broadcast(self, method: str, request: int) -> list[int]:
+    async def _broadcast(self, method: str, request: int) -> list[int]:
         """Calls a peer RPC on the other members. Returns the IDs of those that did not return
         True in time."""
         members = self._member.cluster.remote_members

@@ -119,8 +119,8 @@ class AckTracker:
         self.non_acking: dict[str, Callable[[ServiceName], int]] = {}
         """Front ends without acknowledgments, each with a function that counts its clients of a
         service."""
-        self.proxies: Callable[[ServiceName], Iterable[AckingSubscriber]] = lambda _service: ()
-        """Returns the proxies that receive a service's endpoints."""
+        self.proxy_sources: list[Callable[[ServiceName], Iterable[AckingSubscriber]]] = []
+        """Each returns its proxies that receive a service's endpoints."""
         now = asyncio.get_running_loop().time()
         self._reconnected_at = (
             now + RECONNECT_S if member.kv.start_revision > _FIRST_REVISION else now
@@ -222,7 +222,8 @@ class AckTracker:
         subscribers: list[AckingSubscriber] = [
             subscriber for feed in self._watching.feeds_of(name) for subscriber in feed.subscribers
         ]
-        subscribers += self.proxies(name)
+        for proxies_of in self.proxy_sources:
+            subscribers += proxies_of(name)
         counted = [each for each in subscribers if each.id]
         waiting = _Waiting({each for each in counted if not each.has_acked(revision)}, revision)
         if waiting.outstanding:

@@ -34,11 +34,14 @@ def _plan_cache() -> PlanIndex:
 
 
 def _check(data: bytes) -> None:
+    from kvstore.api.member import MemberApi
     from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
     from kvstore.pb.authorization_pb2 import CheckResponse
 
     node: Any = SimpleNamespace(clock=lambda: 1.0, wall_ms=lambda: 1)
-    gate = Authorizer(node, _plan_cache(), lambda _account: None)
+    unused: Any = None
+    member = MemberApi(node, unused, unused, "dc1", "")
+    gate = Authorizer(member, _plan_cache(), lambda _account: None)
     call: Any = SimpleNamespace(payload=data)
     response = gate.check(call)
     assert isinstance(response, bytes)

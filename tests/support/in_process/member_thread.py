@@ -11,13 +11,12 @@ from typing import Any
 from click.testing import CliRunner, Result
 
 from kvstore.cli.main import cli
-from kvstore.extensions.mesh.ext_authz.service import QuotaService
 from kvstore.extensions.mesh.proxies import Proxy
 from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS, TLS_MODE
-from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.model.names import ServiceName
 from tests.support import token_kinds
 from tests.support.in_process.apis import ApiWithContext, build_api
+from tests.support.in_process.mesh_services import proxy_services
 from tests.unit.frontends.grpc.serving import LoopThread, transport
 from tests.unit.registry.cluster import payment, register, registry_cluster
 
@@ -50,7 +49,7 @@ class MemberThread:
         def here(service: ServiceName | None) -> Sequence[Proxy]:
             return proxies if service is None or service.service == called else ()
 
-        self.api.parts.get(MeshComponents).proxies.local = here
+        proxy_services(self.api).discovery.proxies = here
 
     def type(self, command: str, stdin: str = "") -> Result:
         """Runs a CLI command, given without the leading `kvstore`, and returns its result."""
@@ -67,7 +66,7 @@ def member_thread(directory: Path, **settings: Any) -> Iterator[MemberThread]:
     try:
         registry = cluster.registries["a"]
         api = thread.call(build_api, registry.member, registry.service, token_kinds.logins())
-        limits = thread.call(QuotaService, registry.service, api)
+        limits = proxy_services(api).quotas
         thread.call(limits.register)
         front = thread.call(transport, api.table)
         (address,) = thread.run(front.listen("127.0.0.1:0"))

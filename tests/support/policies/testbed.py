@@ -18,11 +18,10 @@ from kvstore.client import Client, mesh
 from kvstore.extensions.mesh.agent.envoy.process import DRAIN_FLAGS
 from kvstore.extensions.mesh.envoy.inspector import TCP_ALPN
 from kvstore.extensions.mesh.resources.common_types import APP_PORTS_KEY
-from kvstore.extensions.mesh.services.mesh import MeshComponents
-from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.model.instances import Instance, Status
 from tests.support.certificates import CertificateAuthority
 from tests.support.in_process.member_thread import member_thread
+from tests.support.in_process.mesh_services import proxy_services
 from tests.support.mesh.envoys import Envoy, identity
 from tests.support.mesh.gateways import gateway_metadata
 from tests.support.mesh.samples import IN_MESH
@@ -62,7 +61,7 @@ class Testbed:
         self._servers = Servers(stack)
         self.layout = Layout(self._servers.http_port, self._servers.tcp_port, *free_ports(3))
         self._member = member = stack.enter_context(member_thread(directory / "member"))
-        service = member.thread.call(DiscoveryService, member.registry.service, member.api)
+        service = proxy_services(member.api).discovery
         member.thread.call(service.register)
         self._discovery = member.thread.run(service.discovery())
         self.client = stack.enter_context(Client(member.address, timeout=within_s(10)))
@@ -176,7 +175,7 @@ class Testbed:
     async def _is_acknowledged(self) -> bool:
         """Whether the member has translated the newest resources and has nothing left to send."""
         discovery = self._discovery
-        edition = await self._member.api.parts.get(MeshComponents).config.snapshot()
+        edition = await discovery._config.snapshot()
         if discovery._policies is not edition.policies or discovery._outdated:
             return False
         lanes = [lane for each in discovery._streams for lane in each.session.states.values()]

@@ -36,7 +36,6 @@ from kvstore.extensions.mesh.quotas.records import (
     encode_plan,
     make_plan,
 )
-from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.extensions.mesh.services.policy_watch import MeshPolicyWatch
 from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.extensions.zookeeper.tree import Tree
@@ -209,8 +208,8 @@ class Server:
         await stack.enter_async_context(in_background(self.follow_call_policy, "call policy"))
 
     async def follow_call_policy(self) -> None:
-        config = self.process._api.parts.get(MeshComponents).config
-        policies = MeshPolicyWatch(self.process.member.users, self.index("catalog"), config)
+        discovery = self.collector(DiscoveryService)
+        policies = MeshPolicyWatch(discovery._access, discovery._registry, discovery._config)
         request = mesh_pb2.FollowRequest(service="payment")
         async for message in policies.watch(request, SimpleNamespace(principal=None)):
             self.call_policy = message

@@ -14,6 +14,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from kvstore.api.member import MemberApi
 from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError
 from kvstore.extensions.mesh.ext_authz.account import Account
 from kvstore.extensions.mesh.ext_authz.response import KEY_HEADER, denied
@@ -23,7 +24,6 @@ from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, PLANS_PREFIX
 from kvstore.extensions.mesh.quotas.records import Plan
 from kvstore.frontends.grpc.call import Call, UnaryResult
 from kvstore.pb.authorization_pb2 import CheckRequest
-from kvstore.store.member.member import Member
 
 FAIL_FAST_S: Final = 0.2
 """After the leader could not be reached, requests that need a grant fail immediately for this
@@ -60,12 +60,11 @@ class Authorizer:
     """Authorizes gateway requests on one member."""
 
     def __init__(
-        self, member: Member, index: PlanIndex, request_grant: Callable[[Account], None]
+        self, member: MemberApi, index: PlanIndex, request_grant: Callable[[Account], None]
     ) -> None:
         """`request_grant` requests a grant for an account and later calls `on_grant`,
         `on_unknown_client` or `on_no_leader`."""
-        self._clock = member.clock
-        self._wall_ms = member.wall_ms
+        self._member = member
         self._request_grant = request_grant
         self.index = index
         self.accounts: dict[str, Account] = {}
@@ -134,7 +133,9 @@ class Authorizer:
             self.no_key += 1
             return _NO_KEY
         holder = self.index.holders.get(sha256(key).digest())
-        if holder is None or (holder.key.until_ms and not holder.key.is_valid(self._wall_ms())):
+        if holder is None or (
+            holder.key.until_ms and not holder.key.is_valid(self._member.wall_ms())
+        ):
             self.unknown_key += 1
             return _UNKNOWN_KEY
         account = self.accounts.get(holder.client.name)
@@ -152,7 +153,7 @@ class Authorizer:
             plan = account.plan
         if not plan.limits:
             return account.allow_unlimited()
-        now = self._clock()
+        now = self._member.clock()
         if account.allowance.take(now):
             return account.allow_metered(now)
         return self._wait_for_grant(account, call, now)
@@ -162,7 +163,7 @@ class Authorizer:
         response."""
         if not admitted.isdigit() or not 0 < len(admitted) < 4:
             raise _MALFORMED
-        if not account.charge_admitted(int(admitted), self._clock()):
+        if not account.charge_admitted(int(admitted), self._member.clock()):
             self._ensure_grant_request(account)
         return b""
 
@@ -198,7 +199,7 @@ class Authorizer:
             return
         waiting = [each for each in self._take_waiting(account) if not each.finished]
         passing = account.apply_grant(grant, len(waiting), requested_at)
-        now = self._clock()
+        now = self._member.clock()
         for each in waiting[:passing]:
             each.reply(account.allow_metered(now))
         rest = waiting[passing:]
@@ -225,7 +226,7 @@ class Authorizer:
 
     def on_no_leader(self, account: Account) -> None:
         """Fails the account's waiting requests because there is no leader."""
-        self._no_leader_until = self._clock() + FAIL_FAST_S
+        self._no_leader_until = self._member.clock() + FAIL_FAST_S
         account.failed += len(account.waiting)
         for each in self._take_waiting(account):
             each.fail(_NO_LEADER)
@@ -240,7 +241,7 @@ class Authorizer:
     @property
     def has_no_leader(self) -> bool:
         """Whether a grant request recently failed for lack of a leader."""
-        return self._clock() < self._no_leader_until
+        return self._member.clock() < self._no_leader_until
 
 
 def _unsettled(account: Account) -> dict[tuple[str, str], int]:

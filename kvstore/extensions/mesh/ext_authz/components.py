@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvstore.api.context import ExtensionContext
 from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
 from kvstore.extensions.mesh.ext_authz.grant_client import GrantClient
 from kvstore.extensions.mesh.ext_authz.grant_server import GrantServer
@@ -9,22 +10,21 @@ from kvstore.extensions.mesh.ext_authz.plan_sync import PlanIndexSync
 from kvstore.extensions.mesh.ext_authz.usage_recorder import UsageRecorder
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX
-from kvstore.registry.catalog import Catalog
-from kvstore.store.member.member import Member
 
 
 class QuotaComponents:
     """The quota components of one member."""
 
-    def __init__(self, member: Member, catalog: Catalog) -> None:
+    def __init__(self, context: ExtensionContext) -> None:
+        member = context.member
         index = PlanIndex()
         self.authorizer = Authorizer(
             member, index, lambda account: self.grant_client.request_grant(account)
         )
         self.grant_client: GrantClient = GrantClient(member, self.authorizer)
-        self.grant_server = GrantServer(member, catalog, index)
-        self.usage_recorder = UsageRecorder(member, self.authorizer)
-        self._index_sync = PlanIndexSync(catalog, index, self._changed)
+        self.grant_server = GrantServer(context, index)
+        self.usage_recorder = UsageRecorder(context.store, member, self.authorizer)
+        self._index_sync = PlanIndexSync(context.registry, index, self._changed)
 
     async def open(self) -> None:
         """Waits until all clients and plans are loaded."""

@@ -13,12 +13,12 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
+from kvstore.api.member import MemberApi
 from kvstore.base.tasks import TaskSet, cancel_and_wait
 from kvstore.errors import NO_LEADER, NOT_PRIMARY_LESSOR, TIMEOUT, Code, EtcdError, detach
 from kvstore.extensions.mesh.ext_authz.account import Account
 from kvstore.extensions.mesh.ext_authz.authorizer import Authorizer
 from kvstore.extensions.mesh.quotas.ledger import Grant
-from kvstore.store.member.member import Member
 
 GRANT_WAIT_S: Final = 0.4
 """Maximum time that a request waits for a grant."""
@@ -45,7 +45,7 @@ METHOD: Final = "gateway_grants"
 class GrantClient:
     """Obtains grants for the clients of one member."""
 
-    def __init__(self, member: Member, authorizer: Authorizer) -> None:
+    def __init__(self, member: MemberApi, authorizer: Authorizer) -> None:
         """`authorizer` receives the result of each grant request."""
         self._member = member
         self._authorizer = authorizer
@@ -160,7 +160,7 @@ class GrantClient:
         consume the quota again. For the same reason, a grant that comes in late is returned.
         """
         member = self._member
-        task = self._tasks.spawn(member.peer_rpc.call(leader, METHOD, request, LATE_GRANT_S))
+        task = self._tasks.spawn(member.call_peer(leader, METHOD, request, LATE_GRANT_S))
         while not (await asyncio.wait((task,), timeout=GRANT_TIMEOUT_S))[0]:
             if member.leader_id != leader or member.clock() >= deadline:
                 task.add_done_callback(partial(self._return_late_grant, request[0]))
@@ -206,7 +206,7 @@ class GrantClient:
         for start in range(0, len(returned), GRANT_BATCH_SIZE):
             request = [[], returned[start : start + GRANT_BATCH_SIZE]]
             if leader := self._member.leader_id:
-                await self._member.peer_rpc.try_call(leader, METHOD, request, GRANT_TIMEOUT_S)
+                await self._member.try_call_peer(leader, METHOD, request, GRANT_TIMEOUT_S)
 
     async def close(self) -> None:
         """Returns all allowance because the member is shutting down."""

@@ -12,15 +12,15 @@ import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
+from kvstore.api.context import ExtensionContext
 from kvstore.base.tasks import cancel_and_wait, shielded
 from kvstore.errors import DISK_SPACE_LOW, NO_SPACE, NOT_PRIMARY_LESSOR, EtcdError, detach
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.ledger import Ledger, Starts
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, client_key, quota_key
 from kvstore.extensions.mesh.quotas.records import Limit
-from kvstore.registry.catalog import Catalog
-from kvstore.store.member.member import Member
 from kvstore.store.member.peer_rpc import MALFORMED_REQUEST
+from kvstore.store.statemachine.auth.principal import MEMBER
 from kvstore.store.statemachine.command import ANY_REVISION, BatchAction, BatchFailure, BatchItem
 
 WRITE_BATCH_SIZE: Final = 1_000
@@ -55,9 +55,10 @@ def _count(value: Any) -> int:
 class GrantServer:
     """Issues grants while this member is the leader."""
 
-    def __init__(self, member: Member, catalog: Catalog, index: PlanIndex) -> None:
-        self._member = member
-        self._catalog = catalog
+    def __init__(self, context: ExtensionContext, index: PlanIndex) -> None:
+        self._store = context.store
+        self._registry = context.registry
+        self._member = context.member
         self._index = index
         self._ledger = Ledger(1)
         self._term = 0
@@ -114,16 +115,15 @@ class GrantServer:
                 raise NOT_PRIMARY_LESSOR
             if self._term != member.term:
                 term = member.term
-                await member.linearize()
-                await self._catalog.wait_in_sync()
+                await self._registry.catch_up()
                 if term != member.term or not member.is_leader:
                     raise NOT_PRIMARY_LESSOR
                 self._ledger, self._term = Ledger(1, self._stored), term
-            self._ledger.members = 1 + len(member.cluster.remote_members)
+            self._ledger.members = 1 + len(member.peers)
         return self._ledger
 
     def _stored(self, name: str) -> bytes:
-        records = self._catalog.table(GATEWAY_PREFIX).by_key
+        records = self._registry.table(GATEWAY_PREFIX).by_key
         quota, holder = (
             records.get(quota_key(name)),
             records.get(client_key(name.partition("/")[0])),
@@ -172,7 +172,7 @@ class GrantServer:
         """Writes the quota keys. A full database does not block requests, but a new leader may then
         grant some quota twice."""
         try:
-            result = await self._member.kv.write_batch_async(items, if_term=self._term)
+            result = await self._store.write_batch(items, MEMBER, if_term=self._term)
         except EtcdError as error:
             if error not in (NO_SPACE, DISK_SPACE_LOW):
                 raise

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from kvstore.api.registry import RegistryApi
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import CLIENTS_PREFIX, GATEWAY_PREFIX, PLANS_PREFIX
-from kvstore.registry.catalog import Catalog
 from kvstore.store.member.indexes.key_change import KeyChange
 
 _PREFIXES: Final = (CLIENTS_PREFIX, PLANS_PREFIX)
@@ -18,14 +18,14 @@ class PlanIndexSync:
     client that made it. The caller must start `indexer`."""
 
     def __init__(
-        self, catalog: Catalog, index: PlanIndex, on_change: Callable[[bytes], None]
+        self, registry: RegistryApi, index: PlanIndex, on_change: Callable[[bytes], None]
     ) -> None:
         """`on_change` is called with each changed key after the index has been updated."""
         self._index = index
         self._on_change = on_change
         self._rejected: dict[bytes, bytes] = {}
         """The values of the keys that the index lists as problems."""
-        self.indexer = catalog.follow_table("gateway plans", GATEWAY_PREFIX, self._apply)
+        self.indexer = registry.follow_table("gateway plans", GATEWAY_PREFIX, self._apply)
 
     def _apply(self, changes: Sequence[KeyChange]) -> None:
         relevant = [each for each in changes if each.key.startswith(_PREFIXES)]

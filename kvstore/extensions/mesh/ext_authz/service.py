@@ -15,13 +15,11 @@ from prometheus_client import Metric
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from kvstore.api.context import ExtensionContext
 from kvstore.base.async_import import load
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX
-from kvstore.extensions.mesh.services.gateway import GatewayService
 from kvstore.frontends.grpc.call import Call, UnaryResult
 from kvstore.frontends.grpc.delayed_calls import await_handler
-from kvstore.frontends.grpc.services.method_table import GrpcApi
-from kvstore.registry.service import RegistryService
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.ext_authz.components import QuotaComponents
@@ -39,40 +37,38 @@ _GRANTS: Final = "gateway_grants"
 class QuotaService(Collector):
     """Handles Check requests from gateways and grant requests from other members."""
 
-    def __init__(self, registry: RegistryService, api: GrpcApi) -> None:
-        self._member = registry.member
-        self._catalog = registry.catalog
-        self._interceptors = api.interceptors
-        self._table = api.table
+    def __init__(self, context: ExtensionContext) -> None:
+        self._context = context
+        self._serve = context.serve
+        self._registry = context.registry
+        self._access = context.access
+        self._member = context.member
         self._components: QuotaComponents | None = None
         self._opening = asyncio.Lock()
         self._preload_task: asyncio.Task[None] | None = None
-        self._authenticator = api.authenticator
-        self._member.cluster.register_rpc(_GRANTS, self._grant)
-        gateway = api.parts.get(GatewayService)
-        assert gateway is not None
-        gateway.write_usage = self._write_usage
 
     def register(self) -> None:
-        """Registers the Check method."""
-        self._interceptors.unary(self._table, _CHECK, self._check)
-        self._catalog.follow_table("gateway preload", GATEWAY_PREFIX, self._preload).start()
+        """Serves the Check method and the grant requests."""
+        self._serve.unary_rpc(_CHECK, self._check)
+        self._member.serve_peers(_GRANTS, self._grant)
+        self._registry.follow_table("gateway preload", GATEWAY_PREFIX, self._preload).start()
 
     def _preload(self, _changes: object) -> None:
         """Preloads the implementation once keys exist. Gateways time out after 0.5 s, and the
         import can take that long on a busy host."""
         if self._preload_task is None:
-            self._preload_task = self._member.supervisor.start("gateway preload", self.components)
+            self._preload_task = self._member.start_task("gateway preload", self.components)
 
     def _check(self, call: Call) -> UnaryResult:
         """Handles a Check request. Any authenticated user may call it, because the request must
         include an API key. An outdated JWT is accepted while its user exists, or a change to any
         user would interrupt the gateways' traffic."""
-        if (stale := self._member.maintenance.staleness.credential_error) is not None:
+        access = self._access
+        if (stale := access.staleness_error) is not None:
             raise stale
-        if self._authenticator.auth.enabled:
-            self._interceptors.require_user(call.principal)
-            permissions = self._authenticator.auth.watch_permissions(call.principal)
+        if access.enabled:
+            access.require_user(call.principal)
+            permissions = access.state.watch_permissions(call.principal)
             if permissions is not None and not permissions.valid:
                 raise permissions.error
         if self._components is None:
@@ -89,10 +85,10 @@ class QuotaService(Collector):
         from kvstore.extensions.mesh.ext_authz.components import QuotaComponents
 
         # Wait for the catalog, so that an existing client is not reported as unknown.
-        await self._catalog.wait_ready()
+        await self._registry.wait_ready()
         async with self._opening:
             if self._components is None:
-                components = QuotaComponents(self._member, self._catalog)
+                components = QuotaComponents(self._context)
                 await components.open()
                 self._components = components
         return self._components
@@ -100,7 +96,8 @@ class QuotaService(Collector):
     async def _grant(self, request: Any) -> Any:
         return await (await self.components()).grant_server.handle(request)
 
-    async def _write_usage(self) -> None:
+    async def write_usage(self) -> None:
+        """Persists this member's usage counters, if it has any."""
         if self._components is not None:
             await self._components.usage_recorder.write()
 

@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
+from kvstore.api.member import MemberApi
+from kvstore.api.store import StoreApi
 from kvstore.base.tasks import cancel_and_wait, shielded
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.ext_authz.account import Account
@@ -17,7 +19,7 @@ from kvstore.extensions.mesh.quotas.records import DAY_MS, HOUR_MS
 from kvstore.extensions.mesh.quotas.usage import add, day_of
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
-from kvstore.store.member.member import Member
+from kvstore.store.statemachine.auth.principal import MEMBER
 from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchFailure, BatchItem
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.reads.view import StateView
@@ -46,11 +48,12 @@ class UsageRecorder:
     """Persists one member's usage counters. All members add to the same keys with
     compare-and-swap."""
 
-    def __init__(self, member: Member, authorizer: Authorizer) -> None:
+    def __init__(self, store: StoreApi, member: MemberApi, authorizer: Authorizer) -> None:
+        self._store = store
         self._member = member
         self._authorizer = authorizer
         self._lock = asyncio.Lock()
-        self._task = member.supervisor.start("gateway usage", self._run)
+        self._task = member.start_task("gateway usage", self._run)
 
     async def _run(self) -> None:
         while True:
@@ -89,7 +92,7 @@ class UsageRecorder:
         day, hour = day_of(now_ms), now_ms % DAY_MS // HOUR_MS
         for _ in range(USAGE_ATTEMPTS):
             keys = [usage_key(day, each.account.client) for each in pending]
-            stored = await self._member.kv.read_async(partial(_read, keys), linearizable=True)
+            stored = await self._store.read_async(partial(_read, keys), linearizable=True)
             items = [
                 BatchItem(
                     key,
@@ -100,7 +103,7 @@ class UsageRecorder:
                 for key, before, each in zip(keys, stored, pending, strict=True)
             ]
             try:
-                result = await self._member.kv.write_batch_async(items)
+                result = await self._store.write_batch(items, MEMBER)
             except EtcdError as error:
                 if not error.outcome_known:
                     # Undercounting is better than counting twice.

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from kvstore.api.context import ExtensionContext
 from kvstore.base.fair_threads import FairExecutor
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.lint.warning import format_list
@@ -43,13 +44,11 @@ from kvstore.extensions.mesh.services.permissions import (
 )
 from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.encoding import serialize
-from kvstore.frontends.grpc.keys import AsyncKV, delete_op, put_op, unchanged
+from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
 from kvstore.model.names import MESH_PREFIX
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.pb import rpc_pb2
-from kvstore.registry.catalog import Catalog
 from kvstore.store.member.indexes.key_change import StoredKey
-from kvstore.store.member.member import Member
 from kvstore.store.statemachine.auth.permissions import UserPermissions
 
 _ROUTE_KINDS: Final = ("VirtualService", "Route", "Gateway")
@@ -65,10 +64,11 @@ class MeshChanges:
     """Handles the Apply and Delete RPCs."""
 
     def __init__(
-        self, member: Member, catalog: Catalog, config: MeshConfigSource, threads: FairExecutor
+        self, context: ExtensionContext, config: MeshConfigSource, threads: FairExecutor
     ) -> None:
-        self._member = member
-        self._catalog = catalog
+        self._store = context.store
+        self._registry = context.registry
+        self._access = context.access
         self._config = config
         self._threads = threads
 
@@ -78,7 +78,7 @@ class MeshChanges:
             loaded = await self._with_conflicts(call, loaded)
         if loaded.errors:
             return pb.ApplyResponse(
-                revision=self._catalog.revision,
+                revision=self._registry.revision,
                 problems=map(messages.problem_message, loaded.problems),
             )
         loaded = await self._permitted(call, loaded, writes=not request.dry_run)
@@ -93,9 +93,7 @@ class MeshChanges:
 
         keys = [each.resource.key for each in loaded.resources]
         revision = await self._change(call, keys, decide, writes=not request.dry_run)
-        readable = await readable_by(
-            self._catalog, self._config, self._member.users, call.principal
-        )
+        readable = await readable_by(self._registry, self._config, self._access, call.principal)
         return await self._threads.run(lambda: _apply_response(revision, steps, loaded, readable))
 
     async def delete(self, request: pb.DeleteRequest, call: Call) -> pb.DeleteResponse:
@@ -104,7 +102,7 @@ class MeshChanges:
         loaded = await self._load(request, are_new=False)
         if loaded.errors:
             return pb.DeleteResponse(
-                revision=self._catalog.revision,
+                revision=self._registry.revision,
                 problems=map(messages.problem_message, loaded.problems),
             )
         loaded = await self._permitted(call, loaded._replace(problems=()), writes=True)
@@ -115,7 +113,7 @@ class MeshChanges:
             deleted[:] = [key for key in keys if current[key] is not None]
             for key in named:
                 if current[key] is None:
-                    raise resource_not_found(self._member.users, call.principal, self._catalog, key)
+                    raise resource_not_found(self._access, call.principal, self._registry, key)
             return dict.fromkeys(deleted)
 
         revision = await self._change(call, keys, decide)
@@ -139,7 +137,7 @@ class MeshChanges:
         """Adds the errors of routes that conflict with each other or with stored ones."""
         if not any(each.resource.kind.endswith(_ROUTE_KINDS) for each in loaded.resources):
             return loaded
-        stored = await readable_by(self._catalog, self._config, self._member.users, call.principal)
+        stored = await readable_by(self._registry, self._config, self._access, call.principal)
         found = await self._threads.run(
             lambda: conflicts(loaded.resources, stored.resources, stored.domain)
         )
@@ -149,9 +147,9 @@ class MeshChanges:
         """Skips the Namespaces and EndpointSlices that the user has no permission for."""
         if not has_later_kinds(loaded):
             return loaded
-        await self._catalog.catch_up()
-        permissions = self._member.users.permissions(call.principal)
-        stored = dict(self._catalog.table(MESH_PREFIX).by_key)
+        await self._registry.catch_up()
+        permissions = self._access.permissions(call.principal)
+        stored = dict(self._registry.table(MESH_PREFIX).by_key)
         return await self._threads.run(
             lambda: without_denied(loaded, permissions, stored, writes=writes)
         )
@@ -175,10 +173,10 @@ class MeshChanges:
             current = await self._read_current(call, keys, writes=writes)
             values = await decide(current)
             if not values:
-                return self._catalog.revision
+                return self._registry.revision
             if before is not None:
                 raise _contended(before, current)
-            permissions = self._member.users.permissions(call.principal)
+            permissions = self._access.permissions(call.principal)
             if permissions is not None:
                 await self._threads.run(partial(_check_slices, permissions, current, values))
             revision = await self._write(call, current, values)
@@ -191,29 +189,27 @@ class MeshChanges:
     ) -> CurrentResources:
         """Reads the resources linearizably. Raises unless the caller has permission for the
         change."""
-        await self._member.linearize()
-        await self._catalog.wait_ready()
-        await self._catalog.wait_in_sync()
-        users = self._member.users
+        await self._registry.catch_up()
+        await self._registry.wait_ready()
         for key in keys:
-            users.permit_range(call.principal, key, b"")
+            self._access.permit_read(call.principal, key)
             if writes:
-                users.permit_writing(call.principal, key)
-        by_key = self._catalog.table(MESH_PREFIX).by_key
+                self._access.permit_write(call.principal, key)
+        by_key = self._registry.table(MESH_PREFIX).by_key
         return {key: by_key.get(key) for key in keys}
 
     async def _write(self, call: Call, current: CurrentResources, values: NewValues) -> int:
         """Writes the new values. Returns the revision, or 0 if a resource was modified
         concurrently."""
         request = await self._threads.run(partial(_transaction, current, values))
-        limit = self._member.config.max_request_bytes
+        limit = self._store.max_request_bytes
         if request.ByteSize() > limit:
             raise EtcdError(
                 Code.INVALID_ARGUMENT,
                 f"mesh: the resources total {request.ByteSize()} bytes, which exceeds the limit "
                 f"of {limit} (--max-request-bytes); apply them in smaller batches",
             )
-        response = await AsyncKV(self._member, call).store(request)
+        response = await self._store.for_caller(call).store(request)
         return int(response.header.revision) if response.succeeded else 0
 
 

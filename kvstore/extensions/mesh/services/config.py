@@ -10,12 +10,12 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from kvstore.api.registry import RegistryApi
 from kvstore.base.async_import import load
 from kvstore.base.tasks import shielded
 from kvstore.extensions.mesh.names import DOMAIN, Scope
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX, USAGE_PREFIX
 from kvstore.model.names import ADDRESSES_PREFIX, MESH_PREFIX, service_of_key
-from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_tables import TableSpec
 from kvstore.store.member.indexes.indexer import Indexer
 from kvstore.store.member.indexes.key_change import KeyChange
@@ -40,11 +40,11 @@ thread."""
 class MeshConfigSource:
     """Lazily parsed mesh configuration of one member."""
 
-    def __init__(self, catalog: Catalog, domain: str = DOMAIN) -> None:
+    def __init__(self, registry: RegistryApi, domain: str = DOMAIN) -> None:
         self.domain = domain
         """The suffix of fully qualified service names, which is also the trust domain of their
         identities."""
-        self._catalog = catalog
+        self._registry = registry
         self._cache: ConfigCache | None = None
         self._snapshot: ConfigSnapshot | None = None
         self._load_task: asyncio.Task[None] | None = None
@@ -52,15 +52,15 @@ class MeshConfigSource:
     def follow(self, name: str, on_change: Callable[[], None]) -> Indexer[KeyChange]:
         """Returns an indexer that calls `on_change` when `snapshot` has a new revision. The caller
         must start it, and `on_change` must only schedule work."""
-        return self._catalog.follow_table(
+        return self._registry.follow_table(
             name, MESH_PREFIX, lambda _changes: on_change(), on_gap=on_change
         )
 
     async def snapshot(self) -> ConfigSnapshot:
         """Returns the current configuration snapshot. The same object is returned until something
         changes."""
-        await self._catalog.wait_ready()
-        min_revision = self._catalog.table(MESH_PREFIX).revision
+        await self._registry.wait_ready()
+        min_revision = self._registry.table(MESH_PREFIX).revision
         while self._snapshot is None or self._snapshot.revision < min_revision:
             if self._load_task is None:
                 self._load_task = asyncio.create_task(self._load())
@@ -74,7 +74,7 @@ class MeshConfigSource:
             from kvstore.extensions.mesh.config_cache import ConfigCache
 
             self._cache = cache = self._cache or ConfigCache(Scope(domain=self.domain))
-            stored = self._catalog.table(MESH_PREFIX)
+            stored = self._registry.table(MESH_PREFIX)
             revision = stored.revision
             for count, _ in enumerate(cache.read(dict(stored.by_key)), 1):
                 if count % _PARSE_BATCH_SIZE == 0:

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, MutableMapping, 
 from contextlib import suppress
 from typing import Final
 
+from kvstore.api.context import ExtensionContext
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.quotas.changes import (
     ClientChange,
@@ -50,15 +51,12 @@ from kvstore.extensions.mesh.quotas.records import (
 )
 from kvstore.extensions.mesh.quotas.usage import counted, day_of
 from kvstore.frontends.grpc.call import Call
-from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.keys import AsyncKV, delete_op, exists, prefix_end, put_op, unchanged
-from kvstore.frontends.grpc.member_barrier import RESPONSE_TIMEOUT_S, MemberBarrier
-from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.frontends.grpc.service import RpcService, rpc
 from kvstore.model.names import ValidationError
 from kvstore.pb import gateway_pb2 as pb
 from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.security.tokens import digest_of, new_secret
-from kvstore.store.member.member import Member
 
 OVERLAP_MAX_MS: Final = 365 * 86_400_000
 """Maximum time that an old key stays valid after rotation."""
@@ -77,24 +75,26 @@ ClientUpdate = Callable[[Client], Client]
 
 _FLUSH_METHOD: Final = "gateway_counted"
 """The peer RPC that makes a member write its usage counters."""
+_FLUSH_TIMEOUT_S: Final = 1.0
 
 
-class GatewayService(GrpcService):
+class GatewayService(RpcService):
     """Implements kvstore.gateway.v1.Gateway."""
 
     path = "/kvstore.gateway.v1.Gateway/"
     error_prefix = "gateway"
 
-    def __init__(self, member: Member, interceptors: Interceptors, members: MemberBarrier) -> None:
-        super().__init__(member, interceptors)
-        self._members = members
-        self.write_usage: Callable[[], Awaitable[None]] | None = None
-        """Flushes this member's usage counters to the store. Set by the quota service."""
-        member.cluster.register_rpc(_FLUSH_METHOD, self._flush_usage)
+    def __init__(
+        self, context: ExtensionContext, write_usage: Callable[[], Awaitable[None]]
+    ) -> None:
+        """`write_usage` flushes this member's usage counters to the store."""
+        self._store = context.store
+        self._member = context.member
+        self._write_usage = write_usage
+        self._member.serve_peers(_FLUSH_METHOD, self._flush_usage)
 
-    async def _flush_usage(self, _request: object = None) -> bool:
-        if self.write_usage is not None:
-            await self.write_usage()
+    async def _flush_usage(self, _request: object) -> bool:
+        await self._write_usage()
         return True
 
     # ---- plans ---------------------------------------------------------------------------------
@@ -118,19 +118,19 @@ class GatewayService(GrpcService):
     @rpc("ListPlans")
     async def _list_plans(self, _request: pb.ListPlansRequest, call: Call) -> pb.ListPlansResponse:
         response = pb.ListPlansResponse()
-        store = AsyncKV(self._member, call)
-        async for plan in _decoded(store, PLANS_PREFIX, decode_plan, response.problems):
+        keys = self._store.for_caller(call)
+        async for plan in _decoded(keys, PLANS_PREFIX, decode_plan, response.problems):
             response.plans.append(_plan_message(plan))
         return response
 
     @rpc("DeletePlan")
     async def _delete_plan(self, request: pb.DeletePlanRequest, call: Call) -> bytes:
         name = read_plan_name(request.name)
-        store = AsyncKV(self._member, call)
-        before = await store.range(rpc_pb2.RangeRequest(key=plan_key(name)))
+        keys = self._store.for_caller(call)
+        before = await keys.range(rpc_pb2.RangeRequest(key=plan_key(name)))
         if not before.kvs:
             raise _plan_not_found(name)
-        clients = _decoded(store, CLIENTS_PREFIX, decode_client, {})
+        clients = _decoded(keys, CLIENTS_PREFIX, decode_client, {})
         users = [each.name async for each in clients if each.plan == name]
         if users:
             user_names = ", ".join(users[:5]) + (" …" if users[5:] else "")
@@ -152,13 +152,13 @@ class GatewayService(GrpcService):
     @rpc("CreateKey")
     async def _create_key(self, request: pb.CreateKeyRequest, call: Call) -> pb.CreateKeyResponse:
         name, plan = read_client_name(request.client), read_plan_name(request.plan)
-        store = AsyncKV(self._member, call)
-        await _require_plan(store, plan)
+        keys = self._store.for_caller(call)
+        await _require_plan(keys, plan)
         secret = new_secret()
         key = ApiKey(digest_of(secret), self._member.wall_ms())
         unconfirmed = await self._write(call, _put_client_txn(Client(name, plan, (key,)), 0))
         if unconfirmed is None:
-            await _require_plan(store, plan)
+            await _require_plan(keys, plan)
             raise _key_exists_error(name)
         return pb.CreateKeyResponse(client=name, plan=plan, key=secret, silent_members=unconfirmed)
 
@@ -167,13 +167,13 @@ class GatewayService(GrpcService):
         name, plan = read_client_name(request.client), read_plan_name(request.plan)
         digest = digest_of(read_api_key(request.key))
         client = Client(name, plan, (ApiKey(digest, self._member.wall_ms()),))
-        store = AsyncKV(self._member, call)
+        keys = self._store.for_caller(call)
         for _ in range(_ATTEMPTS):
-            await _require_plan(store, plan)
-            before = await store.range(rpc_pb2.RangeRequest(key=client_key(name)))
+            await _require_plan(keys, plan)
+            before = await keys.range(rpc_pb2.RangeRequest(key=client_key(name)))
             if before.kvs:
                 raise _key_exists_error(name)
-            async for other in _decoded(store, CLIENTS_PREFIX, decode_client, {}):
+            async for other in _decoded(keys, CLIENTS_PREFIX, decode_client, {}):
                 if any(key.digest == digest for key in other.keys):
                     raise EtcdError(
                         Code.ALREADY_EXISTS,
@@ -191,8 +191,8 @@ class GatewayService(GrpcService):
     async def _list_keys(self, _request: pb.ListKeysRequest, call: Call) -> pb.ListKeysResponse:
         response = pb.ListKeysResponse()
         now_ms = self._member.wall_ms()
-        store = AsyncKV(self._member, call)
-        async for client in _decoded(store, CLIENTS_PREFIX, decode_client, response.problems):
+        keys = self._store.for_caller(call)
+        async for client in _decoded(keys, CLIENTS_PREFIX, decode_client, response.problems):
             message = response.clients.add(name=client.name, plan=client.plan)
             for key in client.keys:
                 if key.is_valid(now_ms):
@@ -204,7 +204,7 @@ class GatewayService(GrpcService):
         self, request: pb.ChangePlanRequest, call: Call
     ) -> pb.ChangePlanResponse:
         plan = read_plan_name(request.plan)
-        await _require_plan(AsyncKV(self._member, call), plan)
+        await _require_plan(self._store.for_caller(call), plan)
         unconfirmed, _ = await self._change(call, request.client, lambda it: it._replace(plan=plan))
         return pb.ChangePlanResponse(silent_members=unconfirmed)
 
@@ -266,7 +266,7 @@ class GatewayService(GrpcService):
             )
             if request.dry_run or not write.success:
                 return response
-            if write.ByteSize() > self._member.config.max_request_bytes:
+            if write.ByteSize() > self._store.max_request_bytes:
                 raise ValidationError(
                     "the change is too large for one request; split the file and apply each part"
                 )
@@ -279,10 +279,10 @@ class GatewayService(GrpcService):
     async def _read_index(self, call: Call) -> tuple[int, PlanIndex]:
         """Reads all plans and clients. Returns them with a revision, and they are current if none
         was modified after it."""
-        store, index = AsyncKV(self._member, call), PlanIndex()
-        first = await store.range(rpc_pb2.RangeRequest(key=PLANS_PREFIX))
+        keys, index = self._store.for_caller(call), PlanIndex()
+        first = await keys.range(rpc_pb2.RangeRequest(key=PLANS_PREFIX))
         for prefix in (PLANS_PREFIX, CLIENTS_PREFIX):
-            async for kv in store.scan_prefix(prefix, _PAGE):
+            async for kv in keys.scan_prefix(prefix, _PAGE):
                 index.put(kv.key, kv.value)
         return first.header.revision, index
 
@@ -292,23 +292,21 @@ class GatewayService(GrpcService):
     async def _get_usage(self, request: pb.GetUsageRequest, call: Call) -> pb.GetUsageResponse:
         client = read_client_name(request.client) if request.client else ""
         days = min(request.days, USAGE_DAYS) if request.days > 0 else USAGE_DAYS
-        store = AsyncKV(self._member, call)
+        keys = self._store.for_caller(call)
         # Check permissions first, so that an unauthorized caller cannot trigger a cluster-wide
         # flush.
         first = rpc_pb2.RangeRequest(key=USAGE_PREFIX, range_end=prefix_end(USAGE_PREFIX), limit=1)
-        await store.range(first)
-        await self._members.broadcast(_FLUSH_METHOD, 0)
+        await keys.range(first)
+        await self._member.call_peers(self._member.peers, _FLUSH_METHOD, 0, _FLUSH_TIMEOUT_S)
         with suppress(EtcdError, TimeoutError):
-            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
-                await self._flush_usage()
+            async with asyncio.timeout(_FLUSH_TIMEOUT_S):
+                await self._write_usage()
         response = pb.GetUsageResponse()
         now_ms = self._member.wall_ms()
         for day in (day_of(now_ms - back * DAY_MS) for back in range(days)):
             usage_prefix = usage_key(day, client)
             async for kv in (
-                _single_key(store, usage_prefix)
-                if client
-                else store.scan_prefix(usage_prefix, _PAGE)
+                _single_key(keys, usage_prefix) if client else keys.scan_prefix(usage_prefix, _PAGE)
             ):
                 for each in counted(kv.key, kv.value, by_hour=request.by_hour):
                     if len(response.usage) >= _ROWS_MAX:
@@ -322,10 +320,10 @@ class GatewayService(GrpcService):
     async def _write(self, call: Call, request: rpc_pb2.TxnRequest) -> list[int] | None:
         """Runs a transaction. Returns the members that have not confirmed it, or None if its
         comparisons failed."""
-        response = await AsyncKV(self._member, call).store(request)
+        response = await self._store.for_caller(call).store(request)
         if not response.succeeded:
             return None
-        return await self._members.wait_applied(response.header.revision)
+        return await self._member.wait_for_peers(response.header.revision)
 
     async def _change(
         self, call: Call, client_name: str, change: ClientUpdate
@@ -333,19 +331,19 @@ class GatewayService(GrpcService):
         """Updates a client, retrying on concurrent modification."""
         name = read_client_name(client_name)
         for _ in range(_ATTEMPTS):
-            kv = await AsyncKV(self._member, call).get(client_key(name))
+            kv = await self._store.for_caller(call).get(client_key(name))
             if kv is None:
                 raise _client_not_found(name)
             client = change(decode_client(name, kv.value))
             unconfirmed = await self._write(call, _put_client_txn(client, kv.mod_revision))
             if unconfirmed is not None:
                 return unconfirmed, client
-            await _require_plan(AsyncKV(self._member, call), client.plan)
+            await _require_plan(self._store.for_caller(call), client.plan)
         raise _CONTENDED
 
 
-async def _require_plan(store: AsyncKV, plan: str) -> None:
-    if await store.get(plan_key(plan)) is None:
+async def _require_plan(keys: AsyncKV, plan: str) -> None:
+    if await keys.get(plan_key(plan)) is None:
         raise _plan_not_found(plan)
 
 
@@ -478,13 +476,13 @@ def _plan_message(plan: Plan) -> pb.Plan:
 
 
 async def _decoded[T](
-    store: AsyncKV,
+    keys: AsyncKV,
     prefix: bytes,
     decode: Callable[[str, bytes], T],
     problems: MutableMapping[str, str],
 ) -> AsyncIterator[T]:
     """Yields the decoded values under a prefix, and records undecodable ones in `problems`."""
-    async for kv in store.scan_prefix(prefix, _PAGE):
+    async for kv in keys.scan_prefix(prefix, _PAGE):
         try:
             value = decode(kv.key.removeprefix(prefix).decode(errors="replace"), kv.value)
         except ValidationError as error:
@@ -493,7 +491,7 @@ async def _decoded[T](
             yield value
 
 
-async def _single_key(store: AsyncKV, key: bytes) -> AsyncIterator[kv_pb2.KeyValue]:
+async def _single_key(keys: AsyncKV, key: bytes) -> AsyncIterator[kv_pb2.KeyValue]:
     """Yields one key if it exists."""
-    if (kv := await store.get(key)) is not None:
+    if (kv := await keys.get(key)) is not None:
         yield kv

@@ -15,24 +15,22 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Final
 
+from kvstore.api.context import ExtensionContext
+from kvstore.api.member import MemberApi
+from kvstore.api.store import StoreApi
 from kvstore.base.fair_threads import FairExecutor
 from kvstore.base.timestamps import rfc3339
 from kvstore.errors import NO_SPACE, Code, EtcdError, detach
 from kvstore.extensions.mesh.names import identity_of
 from kvstore.extensions.mesh.services.identity_store import AuthorityStore
 from kvstore.frontends.grpc.call import Call
-from kvstore.frontends.grpc.encoding import serialize
-from kvstore.frontends.grpc.interceptors import Interceptors
-from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.frontends.grpc.service import RpcService, rpc
 from kvstore.frontends.grpc.services.registry_permissions import identity_range
 from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
 from kvstore.model.names import ValidationError, check_label
 from kvstore.pb import identity_pb2 as pb
 from kvstore.pb import rpc_pb2
-from kvstore.store.member.maintenance.cleanup import median_clock_ms
-from kvstore.store.member.member import Member
 from kvstore.store.statemachine.auth.principal import MEMBER
-from kvstore.store.statemachine.command import CommandKind
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.services.authorities import Authorities
@@ -62,23 +60,19 @@ class IdentityConfig:
     certificates."""
 
 
-class IdentityService(GrpcService):
+class IdentityService(RpcService):
     """Implements kvstore.identity.v1.Identity."""
 
     path = "/kvstore.identity.v1.Identity/"
 
     def __init__(
-        self,
-        member: Member,
-        interceptors: Interceptors,
-        store: AuthorityStore,
-        config: IdentityConfig,
+        self, context: ExtensionContext, authorities: AuthorityStore, config: IdentityConfig
     ) -> None:
-        super().__init__(member, interceptors)
-        self._users = member.users
-        self._store = store
+        self._access = context.access
+        self._member = context.member
+        self._authorities = authorities
         self._config = config
-        self._ledger = IssuanceLedger(member)
+        self._ledger = IssuanceLedger(context.store, context.member)
         self._executor = FairExecutor()
 
     @rpc("Sign")
@@ -86,15 +80,14 @@ class IdentityService(GrpcService):
         """Signs a certificate, and returns it after recording the recipient in the store."""
         namespace = check_label(request.namespace or DEFAULT_NAMESPACE, "namespace")
         service = ServiceName(namespace, check_label(request.service, "service"))
-        authorities = (
-            await self._store.read()
-        )  # also brings the local authentication state up to date
-        if self._users.state.enabled:
-            self._users.permit_writing(call.principal, *identity_range(service))
+        # The read also brings the local authentication state up to date.
+        authorities = await self._authorities.read()
+        if self._access.enabled:
+            self._access.permit_write(call.principal, *identity_range(service))
         else:
             _check_local(call)
         if authorities is None:
-            authorities = await self._store.change(self._create_first)
+            authorities = await self._authorities.change(self._create_first)
         self._check_domain(authorities)
         identity = identity_of(service, authorities.domain)
         now_s = await self._now_s()
@@ -113,8 +106,10 @@ class IdentityService(GrpcService):
         self, _request: pb.AuthoritiesRequest, call: Call
     ) -> pb.AuthoritiesResponse | bytes:
         """Returns the CAs that services trust."""
-        authorities = await self._store.read()
-        await self._interceptors.require_valid_user(call.principal)  # the read has caught up
+        authorities = await self._authorities.read()
+        # The read has caught up, so this raises for an outdated JWT or an unknown user.
+        self._access.permissions(call.principal)
+        self._access.require_user(call.principal)
         return (
             b"" if authorities is None else _authorities_response(authorities, await self._now_s())
         )
@@ -123,7 +118,7 @@ class IdentityService(GrpcService):
     async def rotate(self, request: pb.RotateRequest, call: Call) -> pb.AuthoritiesResponse:
         """Adds a CA that takes over signing after an overlap period. The first CA signs
         immediately."""
-        if not self._users.state.enabled:
+        if not self._access.enabled:
             _check_local(call)
         overlap_s = request.overlap_ms / 1000 or self._config.certificate_ttl_s
         if not 0 < overlap_s <= _OVERLAP_MAX_S:
@@ -131,7 +126,7 @@ class IdentityService(GrpcService):
                 f"invalid overlap {overlap_s:g} s: the maximum is {_OVERLAP_MAX_S} s"
             )
         now_s = await self._now_s()
-        authorities = await self._store.change(
+        authorities = await self._authorities.change(
             lambda before: self._with_next(before, request, now_s, overlap_s)
         )
         _LOG.warning("mesh CA rotation started by %s", describe_caller(call))
@@ -139,7 +134,7 @@ class IdentityService(GrpcService):
 
     async def _now_s(self) -> float:
         """One wrong clock must neither misdate a certificate nor skip the overlap of a rotation."""
-        return await median_clock_ms(self._member) / 1000
+        return await self._member.median_wall_ms() / 1000
 
     def _check_domain(self, authorities: Authorities) -> None:
         """Raises if this member's trust domain differs from the cluster's, because services would
@@ -259,7 +254,8 @@ def describe_caller(call: Call) -> str:
 class IssuanceLedger:
     """Records the certificates issued by one member."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, store: StoreApi, member: MemberApi) -> None:
+        self._store = store
         self._member = member
         self._logged_s = self._reminded_s = -math.inf
         self._suppressed = 0
@@ -275,7 +271,7 @@ class IssuanceLedger:
         key = ISSUED_PREFIX + f"{service.namespace}/{service.service}".encode()
         put = rpc_pb2.PutRequest(key=key, value=json.dumps(fields).encode())
         try:
-            await self._member.write_async(CommandKind.PUT, serialize(put), MEMBER)
+            await self._store.write(put, MEMBER)
         except EtcdError as error:
             if error != NO_SPACE:
                 raise

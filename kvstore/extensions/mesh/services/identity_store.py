@@ -10,12 +10,12 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
+from kvstore.api.store import StoreApi
 from kvstore.base.async_import import load
 from kvstore.errors import Code, EtcdError
-from kvstore.frontends.grpc.keys import AsyncKV, put_op, unchanged
+from kvstore.frontends.grpc.keys import put_op, unchanged
 from kvstore.frontends.grpc.services.secrets import decrypt_value, key_id
-from kvstore.pb import rpc_pb2
-from kvstore.store.member.member import Member
+from kvstore.pb import kv_pb2, rpc_pb2
 from kvstore.store.statemachine.auth.principal import MEMBER
 
 if TYPE_CHECKING:
@@ -38,19 +38,11 @@ _CONTENDED: Final = EtcdError(
 )
 
 
-class _MemberCaller:
-    """A caller that represents the member itself."""
-
-    principal = MEMBER
-    peer = ""
-    deliverable = True
-
-
 class AuthorityStore:
     """One member's cached access to the mesh CAs."""
 
-    def __init__(self, member: Member, cipher: SecretCipher | None) -> None:
-        self._store = AsyncKV(member, _MemberCaller())
+    def __init__(self, store: StoreApi, cipher: SecretCipher | None) -> None:
+        self._store = store
         self._cipher = cipher
         self._cached: tuple[int, Authorities | None] = 0, None
         """The cached record and its revision."""
@@ -78,7 +70,7 @@ class AuthorityStore:
         re-encrypted (0 or 1)."""
         cipher = await self._require_vault()
         for _ in range(_ATTEMPTS):
-            kv = await self._store.get(RECORD)
+            kv = await self._stored()
             if kv is None or key_id(kv.value) in ("", cipher.active_key_id):
                 return 0
             record = decrypt_value(cipher, kv, _DESCRIPTION)
@@ -96,7 +88,7 @@ class AuthorityStore:
     async def _read(self, cipher: SecretCipher) -> tuple[int, Authorities | None]:
         from kvstore.extensions.mesh.services.authorities import unpack
 
-        kv = await self._store.get(RECORD)
+        kv = await self._stored()
         if kv is None:
             self._cached = 0, None
         elif kv.mod_revision != self._cached[0]:
@@ -104,9 +96,14 @@ class AuthorityStore:
             self._cached = kv.mod_revision, await asyncio.to_thread(unpack, record)
         return self._cached
 
+    async def _stored(self) -> kv_pb2.KeyValue | None:
+        """Reads the encrypted record linearizably."""
+        response = await self._store.range(rpc_pb2.RangeRequest(key=RECORD))
+        return response.kvs[0] if response.kvs else None
+
     async def _write(self, revision: int, ciphertext: bytes) -> bool:
         """Writes the record. Returns False if it has been modified since `revision`."""
         write = rpc_pb2.TxnRequest(
             compare=[unchanged(RECORD, revision)], success=[put_op(RECORD, ciphertext)]
         )
-        return (await self._store.txn(write)).succeeded
+        return await self._store.transact(write.SerializeToString(), MEMBER) != 0

@@ -12,6 +12,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from kvstore.api.access import AccessApi
+from kvstore.api.registry import RegistryApi
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.envoy.push_context import PushContext, RegisteredService, is_in_mesh
 from kvstore.extensions.mesh.manifests.kinds import kind_of
@@ -30,8 +32,6 @@ from kvstore.model.fields import ServiceName
 from kvstore.model.instances import Instance
 from kvstore.model.names import MESH_PREFIX, ValidationError, service_prefix
 from kvstore.registry.authorization import may_read
-from kvstore.registry.catalog import Catalog
-from kvstore.store.member.users import Users
 from kvstore.store.statemachine.auth.principal import Principal
 
 _READ_BATCH_SIZE: Final = 200
@@ -67,12 +67,12 @@ def _prefix_range(prefix: bytes) -> tuple[bytes, bytes]:
 
 
 def permit_reading(
-    users: Users, principal: Principal | None, keys: Iterable[tuple[bytes, bytes]]
+    access: AccessApi, principal: Principal | None, keys: Iterable[tuple[bytes, bytes]]
 ) -> None:
     """Raises unless the user may read all of these keys, according to this member's authentication
     state."""
     for key, range_end in keys:
-        users.permit_range(principal, key, range_end)
+        access.permit_read(principal, key, range_end)
 
 
 def title_of(key: bytes) -> str:
@@ -83,12 +83,16 @@ def title_of(key: bytes) -> str:
 
 
 def resource_not_found(
-    users: Users, principal: Principal | None, catalog: Catalog, key: bytes, title: str = ""
+    access: AccessApi,
+    principal: Principal | None,
+    registry: RegistryApi,
+    key: bytes,
+    title: str = "",
 ) -> EtcdError:
     """Returns the error for a missing resource, suggesting a similar name."""
     kind, _ = resource_of_key(key)
     candidates = {}
-    for each in users.readable(principal, catalog.table(MESH_PREFIX).by_key):
+    for each in access.readable(principal, registry.table(MESH_PREFIX).by_key):
         if each.startswith(MESH_PREFIX + f"{kind}/".encode()):
             with suppress(ValidationError):  # clients can write arbitrary keys under the prefix
                 candidates[each.decode(errors="replace")] = title_of(each)
@@ -135,26 +139,26 @@ class ReadableSnapshot(NamedTuple):
 
 
 async def readable_by(
-    catalog: Catalog, config: MeshConfigSource, users: Users, principal: Principal | None
+    registry: RegistryApi, config: MeshConfigSource, access: AccessApi, principal: Principal | None
 ) -> ReadableSnapshot:
     """Returns a snapshot of everything that a user may read."""
-    await catalog.vacant.load()
+    all_vacant = await registry.vacant_services()
     snapshot = await config.snapshot()
-    permissions = users.permissions(principal)
+    permissions = access.permissions(principal)
     services: dict[ServiceName, RegisteredService] = {}
     count = 0
-    for service in list(catalog.services.values()):
+    for service in list(registry.services.values()):
         if may_read(permissions, service.name):
             services[service.name] = _ServiceSnapshot(tuple(service.instances()))
             count += len(service.entries)
             if count > _READ_BATCH_SIZE:
                 await asyncio.sleep(0)
                 count = 0
-    vacant = frozenset(name for name in catalog.vacant.names if may_read(permissions, name))
+    vacant = frozenset(name for name in all_vacant if may_read(permissions, name))
     resources = snapshot.policies.resources
     if permissions is None:
         return ReadableSnapshot(resources, snapshot.policies, services, 0, config.domain, vacant)
-    readable = set(users.readable(principal, (each.key for each in resources)))
+    readable = set(access.readable(principal, (each.key for each in resources)))
     visible = [each for each in resources if each.key in readable]
     return ReadableSnapshot(
         visible, None, services, len(resources) - len(visible), config.domain, vacant

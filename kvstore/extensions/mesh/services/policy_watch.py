@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
+from kvstore.api.access import AccessApi
+from kvstore.api.registry import RegistryApi
 from kvstore.base.tasks import wait_event
 from kvstore.extensions.mesh.envoy.backends import backend_of
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
@@ -24,8 +26,6 @@ from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.model.names import ValidationError, check_label
 from kvstore.pb import mesh_pb2 as pb
-from kvstore.registry.catalog import Catalog
-from kvstore.store.member.users import Users
 
 _RECHECK_INTERVAL_S: Final = 10.0
 """Interval for re-evaluating a policy without a configuration change, because instance ports or the
@@ -40,9 +40,9 @@ _BALANCES: Final = {
 class MeshPolicyWatch:
     """Serves the Follow streams of one member."""
 
-    def __init__(self, users: Users, catalog: Catalog, config: MeshConfigSource) -> None:
-        self._users = users
-        self._catalog = catalog
+    def __init__(self, access: AccessApi, registry: RegistryApi, config: MeshConfigSource) -> None:
+        self._access = access
+        self._registry = registry
         self._config = config
         self._changed = asyncio.Event()
         config.follow("mesh call policies", self._notify).start()
@@ -62,11 +62,11 @@ class MeshPolicyWatch:
         while True:
             changed = self._changed
             policies = (await self._config.snapshot()).policies
-            push_context = PushContext(policies, self._catalog.services, self._config.domain)
+            push_context = PushContext(policies, self._registry.services, self._config.domain)
             host, called = push_context.authority(request.service, namespace)
             if host.service is None:
                 raise ValidationError(f"{request.service!r:.100} is not a service in the registry")
-            permit_reading(self._users, call.principal, keys_of_service(host.service))
+            permit_reading(self._access, call.principal, keys_of_service(host.service))
             context = TranslationContext(push_context, client)
             port = backend_of(context, host, called).port.number
             message = serialize(_message(call_policy(policies, host, port, context.caller), host))

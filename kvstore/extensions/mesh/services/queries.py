@@ -9,6 +9,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from kvstore.api.access import AccessApi
+from kvstore.api.registry import RegistryApi
 from kvstore.base.fair_threads import FairExecutor
 from kvstore.base.timestamps import format_second
 from kvstore.errors import Code, EtcdError
@@ -49,9 +51,7 @@ from kvstore.model.instances import is_routable
 from kvstore.model.names import MESH_PREFIX, ValidationError, check_label
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.registry.authorization import may_read
-from kvstore.registry.catalog import Catalog
 from kvstore.store.member.indexes.key_change import StoredKey
-from kvstore.store.member.users import Users
 from kvstore.store.statemachine.auth.principal import Principal
 
 
@@ -60,18 +60,18 @@ class MeshQueries:
 
     def __init__(
         self,
-        users: Users,
-        catalog: Catalog,
+        access: AccessApi,
+        registry: RegistryApi,
         config: MeshConfigSource,
         proxies: ProxyCollector,
         threads: FairExecutor,
     ) -> None:
-        self._users = users
-        self._catalog = catalog
+        self._access = access
+        self._registry = registry
         self._config = config
         self._proxies = proxies
         self._threads = threads
-        self._status = MeshStatus(users, catalog, proxies, threads)
+        self._status = MeshStatus(access, registry, proxies, threads)
 
     # ---- get -----------------------------------------------------------------------------------
 
@@ -85,9 +85,9 @@ class MeshQueries:
             )
         namespace = request.namespace and check_label(request.namespace, "namespace")
         snapshot = await self._config.snapshot()
-        permit_reading(self._users, call.principal, keys_of(kind, namespace, request.name))
-        by_key = dict(self._catalog.table(MESH_PREFIX).by_key)
-        stored = {key: by_key[key] for key in self._users.readable(call.principal, by_key)}
+        permit_reading(self._access, call.principal, keys_of(kind, namespace, request.name))
+        by_key = dict(self._registry.table(MESH_PREFIX).by_key)
+        stored = {key: by_key[key] for key in self._access.readable(call.principal, by_key)}
         filters = kind or "", namespace, request.name
         resources = await self._threads.run(
             lambda: list(_matching_resources(stored, snapshot, filters))
@@ -96,10 +96,10 @@ class MeshQueries:
             assert kind
             key = resource_key(kind, ResourceName(namespace or DEFAULT_NAMESPACE, request.name))
             title = "" if namespace else f"{kind} {request.name} in any namespace"
-            raise resource_not_found(self._users, call.principal, self._catalog, key, title)
+            raise resource_not_found(self._access, call.principal, self._registry, key, title)
         if request.with_status:
             await self._status.add(resources, snapshot, by_key, call.principal)
-        return pb.GetResponse(revision=self._catalog.revision, documents=resources)
+        return pb.GetResponse(revision=self._registry.revision, documents=resources)
 
     # ---- lint ----------------------------------------------------------------------------------
 
@@ -109,15 +109,15 @@ class MeshQueries:
             scope = Scope(messages.namespace_of(request.namespace), self._config.domain)
             files = messages.files_of(request.files)
             loaded = await self._threads.run(partial(load, files, scope))
-            permissions = self._users.permissions(call.principal)
+            permissions = self._access.permissions(call.principal)
             loaded = without_denied(loaded, permissions, {}, writes=False)
             keys: KeyRanges = [(each.resource.key, b"") for each in loaded.resources]
         else:
             loaded = LoadResult((), ())
             namespace = request.namespace and check_label(request.namespace, "namespace")
             keys = keys_of(None, namespace, "")
-        readable = await readable_by(self._catalog, self._config, self._users, call.principal)
-        permit_reading(self._users, call.principal, keys)
+        readable = await readable_by(self._registry, self._config, self._access, call.principal)
+        permit_reading(self._access, call.principal, keys)
         find = (
             partial(_lint_files, loaded)
             if request.files
@@ -139,7 +139,7 @@ class MeshQueries:
         """Explains which configuration applies to a caller's requests to a service."""
         namespace = messages.namespace_of(request.namespace)
         concrete = messages.concrete_request(request, time.time())
-        readable = await readable_by(self._catalog, self._config, self._users, call.principal)
+        readable = await readable_by(self._registry, self._config, self._access, call.principal)
         connected = await self._proxies.collect()
         sidecars = {each.name for each in connected.proxies}
         explanation = await self._threads.run(
@@ -153,7 +153,7 @@ class MeshQueries:
             )
         )
         if explanation.service:
-            permit_reading(self._users, call.principal, keys_of_service(explanation.service))
+            permit_reading(self._access, call.principal, keys_of_service(explanation.service))
         if not explanation.is_known:
             raise _unknown_service(explanation, readable)
         callers: list[Proxy] = []
@@ -315,10 +315,14 @@ class MeshStatus:
     """Computes status at one member. `threads` must run one function at a time."""
 
     def __init__(
-        self, users: Users, catalog: Catalog, proxies: ProxyCollector, threads: FairExecutor
+        self,
+        access: AccessApi,
+        registry: RegistryApi,
+        proxies: ProxyCollector,
+        threads: FairExecutor,
     ) -> None:
-        self._users = users
-        self._catalog = catalog
+        self._access = access
+        self._registry = registry
         self._proxies = proxies
         self._threads = threads
         self._reporter = StatusReporter()
@@ -342,10 +346,10 @@ class MeshStatus:
         }
         if not by_key:
             return
-        await self._catalog.vacant.load()
+        vacant = await self._registry.vacant_services()
         gateways = running_gateways(
             service_view(name, (it for it in service.instances() if is_routable(it.status)), {})
-            for name, service in self._catalog.services.items()
+            for name, service in self._registry.services.items()
             if name.service == GATEWAY_SERVICE
         )
         needs_acks = gateways and any(it.name.kind in _WITH_LISTENERS for it in by_key.values())
@@ -353,11 +357,11 @@ class MeshStatus:
         context = StatusContext(
             snapshot.policies,
             {key: each.revision for key, each in stored.items()},
-            {*self._catalog.services, *self._catalog.vacant.names},
+            {*self._registry.services, *vacant},
             gateways,
             acks,
-            partial(may_read, self._users.permissions(user)),
-            len(self._users.readable(user, stored)) == len(stored),
+            partial(may_read, self._access.permissions(user)),
+            len(self._access.readable(user, stored)) == len(stored),
         )
         await self._threads.run(partial(self._fill, by_key, context))
 

@@ -7,21 +7,17 @@ from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final
 
+from kvstore.api.member import MemberApi
+from kvstore.api.store import StoreApi
 from kvstore.base.parsing.go_values import json_object
 from kvstore.extensions.mesh.quotas.names import USAGE_PREFIX
 from kvstore.extensions.mesh.quotas.records import DAY_MS, USAGE_DAYS
 from kvstore.extensions.mesh.quotas.usage import day_of
 from kvstore.extensions.mesh.services.identity import ISSUED_PREFIX
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest, RangeResponse
-from kvstore.store.member.maintenance.cleanup import earliest_clock_ms
-from kvstore.store.member.member import Member
 from kvstore.store.statemachine.auth.principal import MEMBER
-from kvstore.store.statemachine.command import BatchAction, BatchItem, CommandKind
-from kvstore.store.statemachine.quota import (
-    DEFAULT_QUOTA_BYTES,
-    VERSION_OVERHEAD_BYTES,
-    records_limit_bytes,
-)
+from kvstore.store.statemachine.command import BatchAction, BatchItem
+from kvstore.store.statemachine.quota import VERSION_OVERHEAD_BYTES
 
 _LOG = logging.getLogger(__name__)
 
@@ -30,36 +26,34 @@ ISSUED_DAYS: Final = 90
 _PAGE_BYTES: Final = 16 * 1024
 
 
-async def delete_old_records(member: Member) -> None:
+async def delete_old_records(store: StoreApi, member: MemberApi) -> None:
     """Does nothing unless this member is the leader."""
     if member.is_leader:
-        now_ms = await earliest_clock_ms(member)
-        await _delete_usage(member, now_ms)
+        now_ms = await member.earliest_wall_ms()
+        await _delete_usage(store, now_ms)
         oldest = day_of(now_ms - ISSUED_DAYS * DAY_MS)
-        async for page in _pages(member, ISSUED_PREFIX):
+        async for page in _pages(store, ISSUED_PREFIX):
             # The condition retains a record that is renewed meanwhile.
             if deletions := [
                 BatchItem(kv.key, kv.mod_revision, BatchAction.DELETE)
                 for kv in page
                 if str(json_object(kv.value).get("until", oldest)) < oldest
             ]:
-                await member.kv.write_batch_async(deletions)
+                await store.write_batch(deletions, MEMBER)
 
 
-async def _pages(member: Member, prefix: bytes) -> AsyncIterator[Sequence[Any]]:
+async def _pages(store: StoreApi, prefix: bytes) -> AsyncIterator[Sequence[Any]]:
     request = RangeRequest(key=prefix, range_end=prefix + b"\xff", serializable=True)
-    async for _, body, _ in member.kv.range_chunks(request, _PAGE_BYTES):
+    async for _, body, _ in store.range_chunks(request, _PAGE_BYTES):
         yield RangeResponse.FromString(body).kvs
 
 
-async def _delete_usage(member: Member, now_ms: int) -> None:
+async def _delete_usage(store: StoreApi, now_ms: int) -> None:
     """Deletes the days that are too old or exceed the size limit, but never the current day."""
-    config, today = member.config, _day_prefix(now_ms)
-    limit_bytes = records_limit_bytes(
-        config.quota_bytes or DEFAULT_QUOTA_BYTES, config.auto_compaction_quota_percent
-    )
+    today = _day_prefix(now_ms)
+    limit_bytes = store.records_limit_bytes
     sizes: Counter[bytes] = Counter()
-    async for page in _pages(member, USAGE_PREFIX):
+    async for page in _pages(store, USAGE_PREFIX):
         for kv in page:
             sizes[kv.key[: len(today)]] += kv.ByteSize() + len(kv.key) + VERSION_OVERHEAD_BYTES
     end = expired = _day_prefix(now_ms - USAGE_DAYS * DAY_MS)
@@ -76,8 +70,7 @@ async def _delete_usage(member: Member, now_ms: int) -> None:
             end = day + b"\xff"
             break
     if sizes and min(sizes) < end:
-        request = DeleteRangeRequest(key=USAGE_PREFIX, range_end=end)
-        await member.write_async(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
+        await store.write(DeleteRangeRequest(key=USAGE_PREFIX, range_end=end), MEMBER)
 
 
 def _day_prefix(unix_ms: int) -> bytes:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.store import StoreApi
 from kvstore.base.timestamps import format_time
 from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.proxies import Proxy
 from kvstore.extensions.mesh.quotas.names import CLIENT_CHARS_MAX
 from kvstore.extensions.mesh.quotas.records import USAGE_DAYS, client_json, plan_json, usage_json
-from kvstore.extensions.mesh.services.mesh import MeshComponents
+from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
 from kvstore.extensions.mesh.status.summary import with_status
 from kvstore.extensions.mesh.traffic_stats import (
     REPORTS_PREFIX,
@@ -36,14 +36,10 @@ from kvstore.frontends.http.response import Response
 from kvstore.model.fields import ServiceName
 from kvstore.pb import gateway_pb2
 from kvstore.pb import mesh_pb2 as pb
-from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse
+from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
 from kvstore.registry.authorization import PRINCIPAL, may_read
-from kvstore.store.member.callbacks import awaited
-from kvstore.store.member.member import Member
-from kvstore.store.member.results import ReadResult
 from kvstore.store.statemachine.auth.permissions import UserPermissions
 from kvstore.store.statemachine.auth.principal import MEMBER
-from kvstore.store.statemachine.command import CommandKind
 
 _GET: Final = "/kvstore.mesh.v1.Mesh/Get"
 _STATS_END: Final = REPORTS_PREFIX[:-1] + b"0"
@@ -88,19 +84,19 @@ class MeshHandlers(HandlerGroup):
         ),
     )
 
-    def __init__(self, context: Unconverted) -> None:
+    def __init__(self, context: Any) -> None:
         super().__init__(context)
-        mesh = context.parts.get(MeshComponents)
-        self._proxies = None if mesh is None else mesh.proxies
-        self._traffic = _Traffic(context.member)
+        self._store = context.new.store
+        self._access = context.new.access
+        self._proxies = context.new.member.shared(ProxyCollector)
+        self._traffic = _Traffic(self._store)
 
     async def mesh_calls(self, req: ApiRequest) -> Response:
         """GET /mesh/calls"""
-        users = self._member.users
-        users.permit_range(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
+        self._access.permit_read(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
         calls = await self._traffic.read()
-        users.permit_range(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
-        return respond({"revision": self._member.revision, "calls": calls})
+        self._access.permit_read(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
+        return respond({"revision": self._store.revision, "calls": calls})
 
     async def mesh_policies(self, req: ApiRequest) -> Response:
         """GET /mesh/policies"""
@@ -116,10 +112,10 @@ class MeshHandlers(HandlerGroup):
     async def mesh_proxies(self, req: ApiRequest) -> Response:
         """GET /mesh/proxies"""
         proxies, unresponsive = await self._proxies.collect() if self._proxies else ([], [])
-        permissions = self._authenticator.permissions()
+        permissions = self._access.current_permissions()
         return respond(
             {
-                "revision": self._member.revision,
+                "revision": self._store.revision,
                 "proxies": [_proxy(each) for each in proxies if _may_see(permissions, each)],
                 "silent_members": [f"{each:x}" for each in unresponsive],
             }
@@ -156,8 +152,8 @@ class _Traffic:
     """Reads the agents' traffic reports. Agents report only while a viewer key exists in the
     store."""
 
-    def __init__(self, member: Member) -> None:
-        self._member = member
+    def __init__(self, store: StoreApi) -> None:
+        self._store = store
         self._reports = TrafficReports()
         self._lease = 0
         self._read_at = float("-inf")
@@ -171,27 +167,22 @@ class _Traffic:
                 self._read_at = now
                 await self._register_viewer()
                 request = RangeRequest(key=REPORTS_PREFIX, range_end=_STATS_END, serializable=True)
-                response: ReadResult = await awaited(
-                    lambda done: self._member.kv.range(request, done)
-                )
-                self._reports.update(RangeResponse.FromString(response.body).kvs, now)
+                response = await self._store.range(request)
+                self._reports.update(response.kvs, now)
             return [edge_json(each) for each in self._reports.edges]
 
     async def _register_viewer(self) -> None:
         """Creates or renews the viewer key. Errors are ignored: without a leader, existing reports
         can still be read."""
-        member = self._member
+        store = self._store
         try:
             async with asyncio.timeout(limits.VIEWER_WRITE_TIMEOUT_S):
-                if self._lease and await awaited(
-                    lambda done: member.leases.keep_alive(self._lease, done, permitted=True)
-                ):
+                if self._lease and await store.renew(self._lease, MEMBER):
                     return
-                lease = member.leases.new_id()
-                grant = LeaseGrantRequest(ID=lease, TTL=limits.VIEWER_LEASE_S)
-                await member.write_async(CommandKind.LEASE_GRANT, grant.SerializeToString(), MEMBER)
+                lease = store.new_lease_id()
+                await store.grant(lease, limits.VIEWER_LEASE_S, MEMBER)
                 put = PutRequest(key=WATCHERS_PREFIX + f"{lease:x}".encode(), lease=lease)
-                await member.write_async(CommandKind.PUT, put.SerializeToString(), MEMBER)
+                await store.write(put, MEMBER)
                 # Store the lease last. If the request were canceled earlier, later requests would
                 # renew a lease that has no key.
                 self._lease = lease

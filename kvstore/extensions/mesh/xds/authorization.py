@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from kvstore.api.access import AccessApi
 from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
 from kvstore.extensions.mesh.envoy.resources import BuildResult, ResourceType
@@ -18,7 +19,6 @@ from kvstore.frontends.grpc.call import StreamWriter, report_denial
 from kvstore.model.fields import ServiceName
 from kvstore.model.names import SERVICES_PREFIX
 from kvstore.registry.authorization import may_read
-from kvstore.store.member.users import Users
 from kvstore.store.statemachine.auth.permissions import UserPermissions
 from kvstore.store.statemachine.auth.principal import Principal
 
@@ -42,12 +42,12 @@ class ClientAccess:
     """The permissions of one xDS client."""
 
     def __init__(
-        self, users: Users, user: Principal | None, writer: StreamWriter | None = None
+        self, access: AccessApi, user: Principal | None, writer: StreamWriter | None = None
     ) -> None:
         """Raises EtcdError if authentication is enabled and there is no user. Denials are reported
         to `writer`."""
         self._writer = writer
-        self._users = users
+        self._access = access
         self.user = user
         self._permissions: UserPermissions | None = None
         self._cache: dict[ServiceName | str, bool] = {}
@@ -59,7 +59,7 @@ class ClientAccess:
         Raises EtcdError if the user or its token no longer exists. The client then keeps its
         configuration but receives no updates.
         """
-        auth = self._users.state
+        auth = self._access.state
         before = self._permissions
         self._permissions = auth.watch_permissions(self.user) if auth.enabled else None
         if self._permissions is not None and (self.user is None or not self._permissions.valid):

@@ -7,11 +7,12 @@ and pushed to their subscribers.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Container, Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
 from time import perf_counter
 from typing import Final
 
-from kvstore.base.tasks import shielded
+from kvstore.api.context import ExtensionContext
+from kvstore.api.registry import RegistryApi
 from kvstore.extensions.mesh.envoy.backends import Outline, outline_of
 from kvstore.extensions.mesh.envoy.gateway.unserved_listeners import unserved_listeners
 from kvstore.extensions.mesh.envoy.node_metadata import XdsClient
@@ -28,10 +29,7 @@ from kvstore.extensions.mesh.xds.mtls_rollout import MtlsRollout
 from kvstore.extensions.mesh.xds.stream import EndpointSubscriber, XdsStream, proxy_of
 from kvstore.frontends.grpc.call import StreamWriter
 from kvstore.model.fields import ServiceName
-from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_entries import CatalogEntry, Delta
-from kvstore.registry.watch.subscribers import AckTracker
-from kvstore.store.member.users import Users
 from kvstore.store.statemachine.auth.principal import Principal as User
 
 NOTIFY_BATCH_SIZE: Final = 50
@@ -49,58 +47,54 @@ class XdsServer:
     """One member's xDS server. Implements `kvstore.extensions.mesh.xds.stream.StreamHost`."""
 
     def __init__(
-        self,
-        name: str,
-        catalog: Catalog,
-        ack_tracker: AckTracker,
-        config: MeshConfigSource,
-        users: Users,
-        wall_ms: Callable[[], int],
+        self, context: ExtensionContext, config: MeshConfigSource, vacant: Collection[ServiceName]
     ) -> None:
-        """`name` is the member's name, and `wall_ms` returns the wall clock time."""
-        self.name: Final = name
+        """`vacant` is a live view of the services that have lost their last instance."""
+        registry, member = context.registry, context.member
+        self.name: Final = member.name
         self.cache: Final = ResourceCache()
-        self._catalog = catalog
-        self._ack_tracker = ack_tracker
+        self._registry = registry
+        self._access = context.access
+        self._member = member
         self._config = config
-        self._users = users
-        self._wall_ms = wall_ms
+        self._vacant = vacant
         self._policies: Policies | None = None
         self._policies_revision = 0
         self._translation: Translation | None = None
-        self._reading: asyncio.Task[None] | None = None
-        self._is_outdated = False
+        self._config_changed = asyncio.Event()
+        self._has_config = asyncio.Event()
         self._is_scheduled = False
         self._connections = _BurstDetector()
         self._streams: dict[XdsStream, None] = {}
         self._outdated: dict[CacheSubscriber, list[Reference] | None] = {}
         """Clients that must resubscribe because a configuration change may have altered resource
         sharing. None means all of the client's resources."""
-        self._outlines = _Outlines(catalog)
+        self._outlines = _Outlines(registry)
         self._rollout = MtlsRollout(self._reload_config)
-        self._indexer = catalog.follow(
+        self._indexer = registry.follow(
             "xds endpoints", self._catalog_changed, on_ready=self._recheck_acks
         )
         self._indexer.start()
-        catalog.vacant.listeners.append(self._vacant_changed)
+        registry.subscribe_to_vacant_services(self._vacant_changed)
+        registry.track_subscribers(self.endpoint_subscribers)
         config.follow("xds configuration", self._reload_config).start()
+        member.start_task("xds configuration", self._follow_config)
 
     async def open(self) -> None:
         """Waits until the configuration is loaded and clients can be served."""
-        await self._catalog.vacant.load()
         await self._indexer.wait_ready()
-        while self._translation is None:
-            self._reload_config()
-            assert self._reading is not None
-            await shielded(self._reading)
+        if not self._has_config.is_set():
+            # If it cannot be loaded, the client gets the error and tries another member.
+            await self._config.snapshot()
+            await self._has_config.wait()
 
     # ---- clients -------------------------------------------------------------------------------
 
     def connect(self, user: User | None, writer: StreamWriter, *, sotw: bool) -> XdsStream:
         """Creates the stream of a new client. Raises EtcdError if authentication is enabled and
         there is no user."""
-        access = ClientAccess(self._users, user, writer)
-        stream = XdsStream(self, access, writer, self._wall_ms(), sotw=sotw)
+        client_access = ClientAccess(self._access, user, writer)
+        stream = XdsStream(self, client_access, writer, self._member.wall_ms(), sotw=sotw)
         self._streams[stream] = None
         self._connections.count()
         return stream
@@ -119,7 +113,7 @@ class XdsServer:
     @property
     def revision(self) -> int:
         """The store revision that the resources reflect."""
-        return self._catalog.revision
+        return self._registry.revision
 
     @property
     def is_behind(self) -> bool:
@@ -148,22 +142,22 @@ class XdsServer:
             self.schedule()
 
     def _reload_config(self) -> None:
-        self._is_outdated = True
-        if self._reading is None:
-            self._reading = asyncio.get_running_loop().create_task(self._read())
+        self._config_changed.set()
 
-    async def _read(self) -> None:
-        try:
-            while self._is_outdated:
-                self._is_outdated = False
-                snapshot = await self._config.snapshot()
-                policies = await self._rollout.staged(snapshot.policies)
-                self._policies_revision = snapshot.revision
-                if policies is not self._policies:
-                    before, self._policies = self._policies, policies
-                    self._adopt(before, policies)
-        finally:
-            self._reading = None
+    async def _follow_config(self) -> None:
+        """Adopts each new configuration. After a failure, it invalidates all resources first."""
+        adopted: Policies | None = None
+        while True:
+            self._config_changed.clear()
+            snapshot = await self._config.snapshot()
+            policies = await self._rollout.staged(snapshot.policies)
+            self._policies_revision = snapshot.revision
+            if policies is not adopted:
+                self._policies = policies
+                self._adopt(adopted, policies)
+                adopted = policies
+            self._has_config.set()
+            await self._config_changed.wait()
 
     def _adopt(self, before: Policies | None, policies: Policies) -> None:
         """Invalidates the resources that a configuration change can affect."""
@@ -188,13 +182,12 @@ class XdsServer:
         if self._policies is None:
             return
         self._translation = self._translator(self._policies)
-        self.cache.reset_builder(self._translation, self._catalog.services)
+        self.cache.reset_builder(self._translation, self._registry.services)
         self._outdated = dict.fromkeys(self._streams)
         self.schedule()
 
     def _translator(self, policies: Policies) -> Translation:
-        catalog = self._catalog
-        return Translation(policies, catalog.services, self._config.domain, catalog.vacant.names)
+        return Translation(policies, self._registry.services, self._config.domain, self._vacant)
 
     # ---- work ----------------------------------------------------------------------------------
 
@@ -232,8 +225,8 @@ class XdsServer:
 
     def _recheck_acks(self) -> None:
         """A client that was sent nothing will never ACK, so those that wait for it check again."""
-        if self._ack_tracker.is_waiting:
-            self._ack_tracker.update_all()
+        if self._registry.awaits_acknowledgments:
+            self._registry.subscriber_changed(None)
 
     def endpoint_subscribers(self, service: ServiceName) -> Iterable[EndpointSubscriber]:
         """Returns the clients that receive a service's endpoints."""
@@ -245,11 +238,11 @@ class XdsServer:
 
     def acknowledged(self, stream: XdsStream, results: Collection[BuildResult]) -> None:
         """Handles a client's ACK or NACK of these endpoints."""
-        if self._ack_tracker.is_waiting:
+        if self._registry.awaits_acknowledgments:
             for service in {name for each in results for name in each.basis.services}:
-                self._ack_tracker.update(EndpointSubscriber(stream, service))
+                self._registry.subscriber_changed(EndpointSubscriber(stream, service))
             if any(each.basis.namespaces for each in results):
-                self._ack_tracker.update_all()
+                self._registry.subscriber_changed(None)
 
     def proxies(self, service: ServiceName | None) -> list[Proxy]:
         """Returns the status of all clients, or of those that subscribe to `service`."""
@@ -308,8 +301,8 @@ class _Outlines:
     host.
     """
 
-    def __init__(self, catalog: Catalog) -> None:
-        self._catalog = catalog
+    def __init__(self, registry: RegistryApi) -> None:
+        self._registry = registry
         self._cached: dict[ServiceName, list[Outline]] = {}
         """The distinct outlines, oldest first, because the oldest instance decides a conflict."""
 
@@ -334,7 +327,7 @@ class _Outlines:
         return suspects
 
     def _differs(self, name: ServiceName) -> bool:
-        service = self._catalog.service(name)
+        service = self._registry.service(name)
         before = self._cached.pop(name, None)
         if service is None:
             return True

@@ -18,15 +18,16 @@ from typing import TYPE_CHECKING, Final
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.api.context import ExtensionContext
 from kvstore.base.async_import import load
 from kvstore.base.extras import missing_extra
 from kvstore.errors import NO_LEADER, STOPPED, Code, EtcdError
-from kvstore.extensions.mesh.services.mesh import MeshComponents
+from kvstore.extensions.mesh.proxies import GatewayAck, Proxy
+from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.frontends.grpc.authentication import carries_token
 from kvstore.frontends.grpc.call import StreamWriter
 from kvstore.frontends.grpc.limits import LEADER_CHECKS
-from kvstore.frontends.grpc.services.method_table import GrpcApi
-from kvstore.registry.service import RegistryService
+from kvstore.model.fields import ServiceName
 
 if TYPE_CHECKING:
     from kvstore.extensions.mesh.xds.discovery import XdsServer
@@ -45,13 +46,17 @@ _NOT_INSTALLED: Final = EtcdError(
 class DiscoveryService(Collector):
     """The ADS service of one member."""
 
-    def __init__(self, registry: RegistryService, api: GrpcApi) -> None:
-        self._registry = registry
-        self._api = api
+    def __init__(self, context: ExtensionContext, config: MeshConfigSource) -> None:
+        self._context = context
+        self._serve = context.serve
+        self._registry = context.registry
+        self._access = context.access
+        self._member = context.member
+        self._config = config
         self._discovery: XdsServer | None = None
         self.writers: dict[StreamWriter, None] = {}
         """The streams of all connected clients."""
-        api.authenticator.subscribers.append(self._reauthorize)
+        self._access.subscribe(self._reauthorize)
 
     def register(self) -> None:
         """Registers the state-of-the-world and delta methods."""
@@ -60,21 +65,26 @@ class DiscoveryService(Collector):
             ("DeltaAggregatedResources", False),
         ):
             session = partial(_Session, self, sotw=sotw)
-            self._api.interceptors.session(
-                self._api.table, _SERVICE + name, session, needs_leader=True
-            )
+            self._serve.bidirectional_rpc(_SERVICE + name, session)
 
     def release(self, writer: StreamWriter, *, sotw: bool) -> None:
         """Unregisters a stream that has closed."""
         self.writers.pop(writer, None)
-        member = self._registry.member
-        if sotw and (not member.leader_id or member.cluster.is_isolated):
+        if sotw and (not self._member.leader_id or self._member.is_isolated):
             writer.redirect()  # a gRPC client would reopen its stream on the same connection
 
     def close(self) -> None:
         """Disconnects all clients, so that they fail over to another member."""
         for writer in list(self.writers):
             writer.finish(STOPPED)
+
+    def proxies(self, service: ServiceName | None) -> list[Proxy]:
+        """Returns the status of all clients, or of those that subscribe to `service`."""
+        return [] if self._discovery is None else self._discovery.proxies(service)
+
+    def gateway_acks(self) -> list[GatewayAck]:
+        """Returns which configuration each connected gateway has acknowledged."""
+        return [] if self._discovery is None else self._discovery.gateway_acks()
 
     def collect(self) -> Iterator[Metric]:
         """Yields the xDS metrics."""
@@ -98,39 +108,26 @@ class DiscoveryService(Collector):
             raise _NOT_INSTALLED from None
         from kvstore.extensions.mesh.xds.discovery import XdsServer
 
+        vacant = await self._registry.vacant_services()
         if self._discovery is None:
-            registry, mesh = self._registry, self._api.parts.get(MeshComponents)
-            assert mesh is not None
-            member = registry.member
-            self._discovery = XdsServer(
-                member.config.name,
-                registry.catalog,
-                registry.subscribers,
-                mesh.config,
-                member.users,
-                member.wall_ms,
-            )
-            registry.subscribers.proxies = self._discovery.endpoint_subscribers
-            mesh.proxies.local = self._discovery.proxies
-            mesh.proxies.local_acks = self._discovery.gateway_acks
+            self._discovery = XdsServer(self._context, self._config, vacant)
         await self._discovery.open()
         return self._discovery
 
     async def connect(self, writer: StreamWriter, *, sotw: bool) -> XdsStream:
         """Authenticates a client and creates its stream. Raises EtcdError."""
-        authenticator = self._api.authenticator
-        needs_auth = carries_token(writer.metadata) or authenticator.auth.enabled
-        principal = await authenticator.wait(writer) if needs_auth else None
+        access = self._access
+        needs_auth = carries_token(writer.metadata) or access.enabled
+        principal = await access.authenticate_call(writer) if needs_auth else None
         # The user or a permission may be new, and a denial would close the stream.
-        await authenticator.users.is_outdated(authenticator.auth)
+        await access.is_outdated(access.state)
         discovery = await self.discovery()
-        authenticator.users.permissions(principal)  # raises if the credential is no longer valid
+        access.permissions(principal)  # raises if the credential is no longer valid
         stream = discovery.connect(principal, writer, sotw=sotw)
-        member = self._registry.member
-        if member.cluster.is_isolated and not sotw:
+        if self._member.is_isolated and not sotw:
             stream.may_be_stale = True
             # The stream is incomplete, so it must be replaced even if a leader is elected.
-            lifetime_s = LEADER_CHECKS * member.config.election_ms / 1000
+            lifetime_s = LEADER_CHECKS * self._member.election_s
             asyncio.get_running_loop().call_later(lifetime_s, writer.finish, NO_LEADER)
         return stream
 

@@ -106,15 +106,15 @@ class XdsStream:
 
     def __init__(
         self,
-        member: StreamHost,
+        server: StreamHost,
         access: ClientAccess,
         writer: StreamWriter,
         now_ms: int,
         *,
         sotw: bool,
     ) -> None:
-        self._member = member
-        self._cache = member.cache
+        self._server = server
+        self._cache = server.cache
         self._writer = writer
         self._wake = writer.wake
         self._sotw = sotw
@@ -240,7 +240,7 @@ class XdsStream:
             if parsed.type_url == SECRET:
                 self._secrets.extend(parsed.names)
             else:
-                self._reply(parsed.type_url, "0", (), parsed.names, self._member.revision)
+                self._reply(parsed.type_url, "0", (), parsed.names, self._server.revision)
             self._wake()
 
     def _on_ack(self, kind: ResourceType, nacks: Sequence[Nack]) -> None:
@@ -258,7 +258,7 @@ class XdsStream:
         if kind is _ENDPOINTS:
             if not nacks:
                 self.acked = revision
-            self._member.acknowledged(self, results.values())
+            self._server.acknowledged(self, results.values())
         elif kind is ResourceType.LISTENER and self._port_retry is None:
             self._schedule_port_retry()
 
@@ -292,7 +292,7 @@ class XdsStream:
         while len(responses) < max_messages and size < max_bytes and not self._is_rejected:
             if self._secrets:
                 name = self._secrets.popleft()
-                self._replies.extend(secrets((name,), self._member.revision, self._member.name))
+                self._replies.extend(secrets((name,), self._server.revision, self._server.name))
             if not self._replies:
                 push = self.session.next()
                 if push is None:
@@ -306,7 +306,7 @@ class XdsStream:
 
     def _send(self, push: Push) -> None:
         entries = [self._entry_for(Reference(push.kind, name)) for name in push.names]
-        revision = self._member.revision
+        revision = self._server.revision
         results = {entry.reference.name: entry.result for entry in entries}
         self._last_sent[push.kind] = revision, results
         results.update(dict.fromkeys(push.removed, BuildResult(None)))
@@ -327,7 +327,7 @@ class XdsStream:
                 entries,
                 removed,
                 revision=revision,
-                member=self._member.name,
+                member=self._server.name,
                 sotw=self._sotw,
             )
         )
@@ -336,7 +336,7 @@ class XdsStream:
 
     def _own(self) -> Iterable[Reference]:
         assert self.client is not None
-        return self._member.own(self.client.node)
+        return self._server.own(self.client.node)
 
     def _lookup(self, reference: Reference) -> VisibleResource | None:
         entry = self._entry_for(reference)
@@ -358,7 +358,7 @@ class XdsStream:
         if reference.name.startswith((PROXY, EDGE)) and (reader := self.access.reader):
             node = replace(node, may_read=reader)
         entry = self._cache.subscribe(reference, self._cache.shared(reference, node), self)
-        self._member.schedule()
+        self._server.schedule()
         if len(entry.subscribers) == 1 and entry is not self._entries.get(reference):
             self._charge_entry()
         return entry
@@ -383,7 +383,7 @@ class XdsStream:
             entry = self._entries.pop(reference, None)
             if entry is not None:
                 self._unsubscribe(entry)
-        self._member.schedule()
+        self._server.schedule()
 
     def on_update(self, entry: CacheEntry) -> None:
         """Handles a cache entry that was built or has a new version."""
@@ -410,11 +410,11 @@ class XdsStream:
         nonce = self.session.push_endpoints(name, entry.version)
         if not nonce:
             return False
-        member = self._member
-        revision = member.revision
+        server = self._server
+        revision = server.revision
         self._last_sent[_ENDPOINTS] = revision, {name: entry.result}
         reply = response(
-            _ENDPOINTS, nonce, (entry,), revision=revision, member=member.name, sotw=self._sotw
+            _ENDPOINTS, nonce, (entry,), revision=revision, member=server.name, sotw=self._sotw
         )
         if not self._writer.offer(reply):
             self._replies.append(reply)
@@ -470,7 +470,7 @@ class XdsStream:
         # The session's callbacks form reference cycles with this stream.
         kind = SotwSession if self._sotw else DeltaSession
         self.session = kind(lambda _reference: None, lambda: (), lambda _dropped: None)
-        self._member.disconnected(self, results)
+        self._server.disconnected(self, results)
 
     # ---- status --------------------------------------------------------------------------------
 
@@ -528,7 +528,7 @@ class XdsStream:
     def has_acked_endpoints(self, service: ServiceName) -> bool:
         """Returns whether the client has ACKed a service's latest endpoints."""
         state = self.session.states[ResourceType.ENDPOINTS]
-        return not self._member.is_behind and all(
+        return not self._server.is_behind and all(
             not entry.is_stale and state.acked.get(entry.reference.name) == entry.version
             for entry in self._endpoints_of(service)
         )

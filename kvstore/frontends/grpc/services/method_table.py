@@ -67,8 +67,6 @@ class GrpcApi:
     """The daemon starts it before accepting clients."""
     interceptors: Interceptors
     """Extensions register their own methods with these."""
-    members: MemberBarrier | None
-    """None if the registry is disabled."""
     secrets: SecretService
     """Extensions add what they encrypt with the same keys."""
     parts: Parts = field(default_factory=Parts)
@@ -127,6 +125,5 @@ def build_api(
         GrpcCollector(table, interceptors),
         interceptors.authenticator,
         interceptors,
-        members,
         secrets,
     )

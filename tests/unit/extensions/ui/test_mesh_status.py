@@ -7,8 +7,8 @@ from pathlib import Path
 
 from kvstore.extensions.mesh.proxies import GatewayAck
 from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS
-from kvstore.extensions.mesh.services.mesh import MeshComponents
 from tests.support.event_loops import on_loop
+from tests.support.in_process.mesh_services import proxy_services
 from tests.support.mesh.gateway_api import gateway
 from tests.support.ui.site import site
 from tests.unit.registry.cluster import payment, register
@@ -20,11 +20,10 @@ async def test_a_gateway_at_another_member_programs_a_listener(tmp_path: Path) -
     async with site(tmp_path, "a", "b") as opened:
         node = (await opened.world.leader()).member
         (other,) = (
-            api.parts.get(MeshComponents)
+            proxy_services(api).discovery
             for name, api in opened.apis.items()
             if name != node.config.name
         )
-        assert other is not None
         process = payment(1, ttl_s=3600, service="gateway", metadata=GATEWAY_LABELS)
         await register(node, process)
         await put(
@@ -33,7 +32,7 @@ async def test_a_gateway_at_another_member_programs_a_listener(tmp_path: Path) -
         await opened.world.registries[node.config.name].catalog.wait_in_sync()
 
         async def programmed(revision: int) -> str:
-            other.proxies.local_acks = lambda: [GatewayAck(str(process.name), revision, {})]
+            other.gateway_acks = lambda: [GatewayAck(str(process.name), revision, {})]
             response = await opened.get("/api/v1/mesh/policies", member=node.config.name)
             (resource,) = json.loads(response.text)["policies"]
             return str(resource["status"]["conditions"][1]["status"])

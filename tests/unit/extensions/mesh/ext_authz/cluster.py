@@ -15,6 +15,7 @@ from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.pb import authorization_pb2, gateway_pb2
 from kvstore.security.settings import LoginConfig
 from tests.support.in_process.apis import build_api
+from tests.support.in_process.mesh_services import proxy_services
 from tests.unit.registry.cluster import RegistryCluster, registry_cluster
 
 __all__ = (
@@ -82,7 +83,7 @@ class QuotaCluster:
         self.services: dict[str, QuotaService] = {}
         for name, registry in members.registries.items():
             api = self.apis[name] = build_api(registry.member, registry.service, logins)
-            self.services[name] = QuotaService(registry.service, api)
+            self.services[name] = proxy_services(api).quotas
             self.services[name].register()
 
     async def check(self, member: str, key: str | None, **extensions: str) -> CheckResult:

@@ -13,29 +13,25 @@ from kvstore.extensions.mesh.ext_authz.grant_server import GrantServer
 from kvstore.extensions.mesh.quotas.index import PlanIndex
 from kvstore.extensions.mesh.quotas.names import client_key, plan_key
 from kvstore.extensions.mesh.quotas.records import Client, encode_client
-from kvstore.store.statemachine import BatchFailure
+from kvstore.store.statemachine import MEMBER, BatchFailure
 from tests.support.event_loops import on_loop
 
 CLIENTS = [f"c{number}" for number in range(20)]
 
 
 class Log:
-    """The part of a node that the grant server needs."""
+    """The operations of the store and the member that the grant server needs."""
 
     def __init__(self) -> None:
-        self.is_leader, self.term, self.remote_members = True, 1, [2, 3]
-        self.kv = self.cluster = self
+        self.is_leader, self.term, self.peers = True, 1, [2, 3]
         self.failure = BatchFailure.NONE
         self.entries: list[int] = []
 
     def wall_ms(self) -> int:
         return 1_767_225_600_000
 
-    async def linearize(self) -> None:
-        pass
-
-    async def write_batch_async(self, items: Any, *, if_term: int) -> Any:
-        assert if_term == self.term
+    async def write_batch(self, items: Any, principal: Any, *, if_term: int) -> Any:
+        assert (principal, if_term) == (MEMBER, self.term)
         await asyncio.sleep(0)
         self.entries.append(len(items))
         return SimpleNamespace(outcomes=[SimpleNamespace(failure=self.failure) for _ in items])
@@ -50,10 +46,9 @@ def grant_server(log: Log) -> GrantServer:
     async def in_step() -> None:
         pass
 
-    catalog: Any = SimpleNamespace(
-        table=lambda _prefix: SimpleNamespace(by_key={}), wait_in_sync=in_step
-    )
-    return GrantServer(log, catalog, index)  # type: ignore[arg-type]
+    registry = SimpleNamespace(table=lambda _prefix: SimpleNamespace(by_key={}), catch_up=in_step)
+    context: Any = SimpleNamespace(store=log, registry=registry, member=log)
+    return GrantServer(context, index)
 
 
 @pytest.mark.timeout(20)

@@ -21,9 +21,9 @@ def sharing_client(name: str) -> KeyChange:
 
 def test_rejected_clients_are_retried_only_if_a_key_may_have_been_released() -> None:
     """Loading would otherwise take quadratic time."""
-    catalog, index, examined = Mock(), PlanIndex(), []
-    PlanIndexSync(catalog, index, examined.append)
-    _, _, apply = catalog.follow_table.call_args.args
+    registry, index, examined = Mock(), PlanIndex(), []
+    PlanIndexSync(registry, index, examined.append)
+    _, _, apply = registry.follow_table.call_args.args
     changes = [sharing_client(f"client-{number}") for number in range(5)]
     for change in changes:
         apply([change])

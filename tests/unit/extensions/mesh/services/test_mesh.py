@@ -17,9 +17,9 @@ from kvstore.extensions.mesh.manifests.apply_plan import Manifest, load
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.proxies import Proxy, RejectedResource
 from kvstore.extensions.mesh.services import changes as mesh_changes
-from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.pb import mesh_pb2 as pb
 from tests.support.in_process.member_thread import MemberThread, member_thread
+from tests.support.in_process.mesh_services import proxy_services
 
 KEY = "/kvstore/mesh/virtualservice/shop/payment"
 
@@ -206,7 +206,7 @@ metadata: {name: payment}
 spec: {host: payment, subsets: [{name: v1, labels: {version: v1}}]}
 """
     with member_thread(tmp_path) as member, Client(member.address, timeout=30) as client:
-        member.api.parts.get(MeshComponents).config.domain = "example.org"
+        proxy_services(member.api).discovery._config.domain = "example.org"
         member.register("payment-1", "v1")
         client.call(mesh.apply({"a.yaml": rule}))
         full = routes(namespace="default").replace(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from kvstore.api.registry import RegistryApi
 from kvstore.extensions.mesh.manifests.parser import encode
 from kvstore.extensions.mesh.resources.traffic import DestinationRule
 from kvstore.extensions.mesh.services import config as mesh_config
@@ -25,7 +26,7 @@ async def test_snapshot_includes_all_acknowledged_writes(tmp_path: Path) -> None
     async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
         registry = await cluster.follower()
         revisions: list[int] = []
-        source = MeshConfigSource(registry.catalog)
+        source = MeshConfigSource(RegistryApi(registry.service))
         source.follow(
             "test", lambda: revisions.append(registry.catalog.table(MESH_PREFIX).revision)
         ).start()
@@ -64,7 +65,7 @@ async def test_large_configuration_is_linked_in_a_thread(tmp_path: Path) -> None
         count = mesh_config._LINK_INLINE_MAX + 1
         for number in range(count):
             await put(registry.member, b"/kvstore/mesh/virtualservice/shop/v%d" % number, b"{}")
-        snapshot = await MeshConfigSource(registry.catalog).snapshot()
+        snapshot = await MeshConfigSource(RegistryApi(registry.service)).snapshot()
         assert len(snapshot.problems) == count
 
 
@@ -78,7 +79,7 @@ async def test_host_names_use_the_cluster_domain(tmp_path: Path) -> None:
             ("b.example", ServiceName("shop", "payment")),
             ("cluster.local", None),
         ):
-            snapshot = await MeshConfigSource(registry.catalog, domain).snapshot()
+            snapshot = await MeshConfigSource(RegistryApi(registry.service), domain).snapshot()
             (read,) = snapshot.policies.resources
             assert isinstance(read.spec, DestinationRule)
             assert read.spec.host.service == found

@@ -10,6 +10,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from kvstore.api.member import MemberApi
+from kvstore.api.store import StoreApi
 from kvstore.base.timestamps import rfc3339
 from kvstore.errors import TIMEOUT
 from kvstore.extensions.mesh.quotas.names import USAGE_PREFIX, usage_key
@@ -36,6 +38,10 @@ async def keys(node, prefix):
     return {kv.key for kv in (await get(node, prefix, range_end=prefix + b"\xff")).kvs}
 
 
+async def clean_up(node):
+    await delete_old_records(StoreApi(node), MemberApi(node, None, None, "dc1", ""))
+
+
 def usage(days_ago, client="al"):
     return usage_key(day_of(NOW_MS - days_ago * DAY_MS), client)
 
@@ -58,7 +64,7 @@ async def test_records_expire_by_the_earliest_clock(tmp_path):
             await issued(node, b"%d" % days_ago, days_ago)
         await put(node, ISSUED_PREFIX + b"foreign", b"\xff")
         for each in (node, follower):
-            work = partial(delete_old_records, each)
+            work = partial(clean_up, each)
             await stack.enter_async_context(cleanup.cleaning_up(each, "cleanup", work))
         await asyncio.sleep(1.5)
         assert await keys(node, USAGE_PREFIX) == {usage(-1), usage(0), usage(90)}
@@ -86,11 +92,11 @@ async def test_usage_has_a_size_limit(tmp_path, quota_bytes, percent, days):
         node.wall_ms = lambda: NOW_MS
         for days_ago in range(12):
             await put(node, usage(days_ago), bytes(100_000))
-        await delete_old_records(node)
+        await clean_up(node)
         assert await keys(node, USAGE_PREFIX) == set(map(usage, range(days)))
         if percent and quota_bytes > 0:
             await put(node, usage(0, "bo"), bytes(200_000))
-            await delete_old_records(node)
+            await clean_up(node)
             assert await keys(node, USAGE_PREFIX) == {usage(0), usage(0, "bo")}
 
 
@@ -101,12 +107,12 @@ async def test_a_record_that_is_renewed_during_the_cleanup_stays(tmp_path):
         node.wall_ms, write = lambda: NOW_MS, node.kv.write_batch_async
         await issued(node, b"web", 400)
 
-        async def renew_and_write(items):
+        async def renew_and_write(items, **options):
             await issued(node, b"web", -1)
-            return await write(items)
+            return await write(items, **options)
 
         node.kv.write_batch_async = AsyncMock(side_effect=renew_and_write)
-        await delete_old_records(node)
+        await clean_up(node)
         node.kv.write_batch_async.assert_awaited_once()
         assert await keys(node, ISSUED_PREFIX) == {ISSUED_PREFIX + b"web"}
 

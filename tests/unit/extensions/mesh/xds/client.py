@@ -14,11 +14,11 @@ import grpc
 from envoy.service.discovery.v3 import discovery_pb2 as ads
 
 from kvstore.extensions.mesh.envoy.resources import ResourceType
-from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.frontends.grpc.services.method_table import GrpcApi
 from kvstore.registry.registry import Registry
 from tests.support import token_kinds
 from tests.support.in_process.apis import build_api
+from tests.support.in_process.mesh_services import proxy_services
 from tests.unit.frontends.grpc.serving import UNLIMITED, transport
 from tests.unit.registry.cluster import registry_cluster
 from tests.unit.store.member.nodes import put
@@ -95,7 +95,7 @@ class Served:
         self.member = registry.member
         self.api = api
         self.channel: Any = None
-        self.discovery = DiscoveryService(registry.service, api)
+        self.discovery = proxy_services(api).discovery
 
 
 @asynccontextmanager

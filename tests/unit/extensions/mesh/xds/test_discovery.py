@@ -50,11 +50,11 @@ class Member:
 
     def __init__(self, resources, registered=SHOP) -> None:
         self.registered = dict(registered)
-        vacant = SimpleNamespace(names=(), listeners=[])
-        catalog = Mock(services=self.registered, service=self.registered.get, vacant=vacant)
-        catalog.revision = 1
-        users = SimpleNamespace(state=SimpleNamespace(enabled=False))
-        self.server = XdsServer("a", catalog, Mock(), Mock(domain=DOMAIN), users, lambda: 0)
+        registry = Mock(services=self.registered, service=self.registered.get, revision=1)
+        access = SimpleNamespace(state=SimpleNamespace(enabled=False))
+        member = SimpleNamespace(name="a", wall_ms=lambda: 0, start_task=Mock())
+        context = SimpleNamespace(registry=registry, access=access, member=member)
+        self.server = XdsServer(context, Mock(domain=DOMAIN), ())
         self.server.schedule = lambda: None
         self.streams = []
         self.configure(resources)
@@ -220,7 +220,7 @@ def test_buffered_changes_do_not_read_their_whole_service() -> None:
     grpc, http = (instance("payment", 1, "eu/a", ports={name: 80}) for name in ("grpc", "http"))
     member = with_clients([], services(grpc))
     member.server._indexer.ready = False
-    member.server._catalog.service = read_service = Mock(wraps=member.registered.get)
+    member.server._registry.service = read_service = Mock(wraps=member.registered.get)
     member.replace(grpc, http)
     read_service.assert_not_called()
     assert member.settle() == with_clients([], services(http)).settle()

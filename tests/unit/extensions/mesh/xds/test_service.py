@@ -16,7 +16,7 @@ from envoy.config.route.v3.route_pb2 import RouteConfiguration
 
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.proxies import Proxy
-from kvstore.extensions.mesh.services.mesh import MeshComponents
+from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
 from kvstore.extensions.mesh.xds import service as service_module
 from kvstore.extensions.mesh.xds.delta import DeltaSession
 from kvstore.model.names import InstanceName, ServiceName
@@ -65,9 +65,8 @@ async def test_nack_is_reported_with_its_source_resources(tmp_path: Path) -> Non
         assert await client.take("ClusterLoadAssignment") == [CLUSTER]
 
         async def about(service: str) -> Proxy:
-            fleet = await member.api.parts.get(MeshComponents).proxies.collect(
-                ServiceName("shop", service)
-            )  # type: ignore[union-attr]
+            collector = member.api.parts.get(ProxyCollector)
+            fleet = await collector.collect(ServiceName("shop", service))
             assert fleet.silent_members == []
             (proxy,) = fleet.proxies
             return proxy
@@ -84,8 +83,8 @@ async def test_nack_is_reported_with_its_source_resources(tmp_path: Path) -> Non
         client.cancel()
 
 
-def _refused(member: object) -> bool:
-    return any(proxy.refused for proxy in member.api.parts.get(MeshComponents).proxies.local(None))  # type: ignore[attr-defined]
+def _refused(member: Any) -> bool:
+    return any(proxy.refused for proxy in member.discovery.proxies(None))
 
 
 @pytest.mark.no_pauses("one client must ACK within a wait that the other lets expire")
@@ -219,7 +218,8 @@ async def test_client_remains_a_subscriber_while_its_entry_is_replaced(tmp_path:
 
 def followers(member: Any) -> list[Any]:
     """Returns the clients that receive the endpoints of payment."""
-    return list(member.registry.service.subscribers.proxies(ServiceName("shop", "payment")))
+    (proxies_of,) = member.registry.service.subscribers.proxy_sources
+    return list(proxies_of(ServiceName("shop", "payment")))
 
 
 @in_real_time("uses grpcio")
@@ -278,7 +278,7 @@ async def test_clients_receive_only_services_that_their_user_may_read(tmp_path: 
         if len(removed) == 1:  # the member yielded between the two resources
             removed += await client.take("Cluster")
         assert removed == [f"-{CLUSTER}", "-search"]
-        (proxy,) = member.api.parts.get(MeshComponents).proxies.local(None)  # type: ignore[union-attr]
+        (proxy,) = member.discovery.proxies(None)
         assert (proxy.user, proxy.hidden) == ("payment", ("shop/payment", "shop/search"))
         # A service's routing configuration may contain passwords.
         routes = Client(member.channel, token=token)
@@ -355,6 +355,38 @@ async def test_proxy_route_table_lists_only_readable_services(tmp_path: Path) ->
         assert "payment.shop.svc.cluster.local" in text
         assert "(default|shop)" in text
         client.cancel()
+
+
+@in_real_time("uses grpcio")
+async def test_a_change_whose_adoption_fails_is_sent_after_a_retry(tmp_path: Path) -> None:
+    async with served(tmp_path) as member:
+        await register(member, "payment")
+        client = await connected(member.channel)
+        resource = {
+            "apiVersion": "networking.istio.io/v1",
+            "kind": "DestinationRule",
+            "metadata": {"name": "payment"},
+            "spec": {"host": "payment", "trafficPolicy": {"loadBalancer": {"simple": "RANDOM"}}},
+        }
+        key = b"/kvstore/mesh/destinationrule/shop/payment"
+        failing = "kvstore.extensions.mesh.xds.discovery.scope_of_change"
+        with patch(failing, side_effect=RuntimeError("injected")):
+            await put(member.member, key, json.dumps(resource).encode())
+            assert await client.take("Cluster") == [CLUSTER]
+        metrics = member.member.status.metrics.registry
+        labels = {"task": "xds configuration"}
+        assert metrics.get_sample_value("kvstore_background_task_failures_total", labels) == 1
+        client.cancel()
+
+
+@in_real_time("uses grpcio")
+async def test_a_configuration_that_cannot_be_loaded_fails_the_stream(tmp_path: Path) -> None:
+    async with served(tmp_path) as member:
+        await register(member, "payment")
+        with patch("kvstore.extensions.mesh.services.config.load", side_effect=OSError("injected")):
+            code, text = await Client(member.channel).end()
+        assert (code, text) == ("INTERNAL", "discovery: internal error: OSError")
+        (await connected(member.channel)).cancel()
 
 
 @in_real_time("uses grpcio")
