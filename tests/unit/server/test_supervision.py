@@ -9,9 +9,11 @@ from pathlib import Path
 import pytest
 
 from kvstore.base.metrics import Metrics
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX
 from kvstore.model.checks.spec import Check, TcpProbe
 from kvstore.model.names import CONSUL_CATALOG_PREFIX
+from kvstore.server.http import serving_probes
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.member import Member
 from tests.support.ports import free_ports
@@ -134,6 +136,16 @@ def test_a_member_with_all_extensions(log: Log, tmp_path: Path) -> None:  # noqa
         await until_async(lambda: "health checks/probes" in names(member))
 
     serve(log, tmp_path, all_extensions(tmp_path), check)
+
+
+def test_the_startup_probes(log: Log, tmp_path: Path) -> None:  # noqa: F811
+    async def check(member: Member) -> None:
+        async with serving_probes(member, [], None, OriginPolicy(), lambda: "", has_started=True):
+            (task,) = (it for it in member.supervisor.tasks() if it.get_name() == "startup probes")
+            await assert_survives(member, log, task)
+        assert task.done()
+
+    serve(log, tmp_path, [], check)
 
 
 def test_tasks_that_start_with_the_first_records(log: Log, tmp_path: Path) -> None:  # noqa: F811
