@@ -35,10 +35,10 @@ from kvstore.client.registry import (
     Weighted,
     ZoneAware,
 )
-from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.registry import selection
 from kvstore.registry.watch.feeds import Batch
 from tests.support.event_loops import in_real_time, on_loop
+from tests.support.in_process.mesh_services import proxy_services
 from tests.unit.extensions.mesh.xds.client import Client as XdsClient
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.frontends.test_every_protocol import Protocols, serving
@@ -82,7 +82,7 @@ async def store(frontends: Protocols, position: int, fields: dict[str, Any]) -> 
 
 @asynccontextmanager
 async def grpc_endpoint(frontends: Protocols) -> AsyncIterator[str]:
-    DiscoveryService(frontends.registry, frontends.api).register()
+    proxy_services(frontends.api).discovery.register()
     listener = transport(frontends.api.table)
     (endpoint,) = await listener.listen("127.0.0.1:0")
     await listener.start()

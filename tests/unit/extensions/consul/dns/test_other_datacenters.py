@@ -41,7 +41,8 @@ OURS = "payment.default.svc.kv.local"
 
 def enable_remote(responder: Responder, datacenters: Datacenters, cache: RemoteCache) -> None:
     may_read = responder.authorized_catalog.may_read
-    responder.remote = RemoteAnswerBuilder(responder._settings, datacenters, cache, may_read)
+    remote = RemoteAnswerBuilder(responder._settings, datacenters, cache, may_read)
+    responder.remote_sources.append(remote)
     add_zone(names_of(responder), cache.remotes)
 
 

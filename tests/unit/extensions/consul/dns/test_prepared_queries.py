@@ -36,8 +36,7 @@ class HttpAndDnsClient(ConsulClient):
         """Creates a prepared query and waits until DNS has loaded it."""
         more = {key: fields.pop(key) for key in ("Template", "DNS") if key in fields}
         data = {"Name": name, "Service": {"Service": service, **fields}, **more}
-        queries = self.dns_client.server.responder.queries
-        assert queries is not None
+        (queries,) = self.dns_client.server.responder.query_sources
         before = queries.current_version()
         response = await self.request("POST", "query", data)
         assert response.status == 200, response.text
@@ -63,8 +62,8 @@ async def serving_dns(context: ExtensionContext, **more: Any) -> AsyncIterator[D
         bound = bind_dns([ListenUrl("127.0.0.1:0", "127.0.0.1", 0)])
         await server.start(bound.udp, bound.tcp)
         try:
-            assert server.responder.queries is not None
-            await until_async(server.responder.queries.current_version)
+            (queries,) = server.responder.query_sources
+            await until_async(queries.current_version)
             yield DnsClient(server, bound.udp[0].getsockname()[1])
         finally:
             await server.stop()
