@@ -67,10 +67,6 @@ class AccessApi:
         """Calls `callback` when `state` is replaced, before any client sees a later change."""
         self._authenticator.subscribers.append(callback)
 
-    def unsubscribe(self, callback: Callable[[], None]) -> None:
-        """Undoes `subscribe`."""
-        self._authenticator.subscribers.remove(callback)
-
     @property
     def staleness_error(self) -> EtcdError | None:
         """The error for all credentials while this member is too far out of date to know whether

@@ -235,12 +235,6 @@ class StoreApi:
         proposed in the order of the calls. An `estimate` of its cost saves the member a read."""
         self._member.write(kind, payload, done, principal, 0, estimate)
 
-    def propose_async(
-        self, kind: int, payload: bytes, principal: Principal | None
-    ) -> Awaitable[ApplyResult]:
-        """Like `propose`, but returns the result."""
-        return self._member.write_async(kind, payload, principal)
-
     def has_feature(self, name: str) -> bool:
         """Returns whether the cluster has enabled a feature, so that its entries may be used."""
         return name in self._member.machine.features
@@ -318,23 +312,19 @@ class StoreApi:
         """Renews a lease if that needs neither waiting nor a permission check."""
         return self._member.leases.try_renew(lease_id) != 0
 
-    def keep_alive(self, lease_id: int, done: Done[int], *, permitted: bool) -> None:
-        """Renews a lease, and passes its TTL, or 0 if it is gone, to `done`.
+    def keep_alive_async(self, lease_id: int, *, permitted: bool) -> Awaitable[int]:
+        """Renews a lease. Returns its TTL, or 0 if it is gone.
 
         The caller checks the client's permissions, and sets `permitted` if it has. The leader
         requires that while authentication is enabled, which this member may not know yet.
         """
-        self._member.leases.keep_alive(lease_id, done, permitted=permitted)
-
-    def keep_alive_async(self, lease_id: int, *, permitted: bool) -> Awaitable[int]:
-        """Like `keep_alive`, but returns the TTL."""
         return awaited(
             lambda done: self._member.leases.keep_alive(lease_id, done, permitted=permitted)
         )
 
     def keep_many_alive(self, lease_ids: Sequence[int], done: Done[list[int]]) -> None:
-        """Like a permitted `keep_alive`, for up to `MAX_RENEWALS_PER_CALL` leases. A negative TTL
-        means that the lease depends on a pending entry, and the caller should retry."""
+        """Like a permitted `keep_alive_async`, for up to `MAX_RENEWALS_PER_CALL` leases. A negative
+        TTL means that the lease depends on a pending entry, and the caller should retry."""
         self._member.leases.renew(Renewal(lease_ids, permitted=True, wait=False), done)
 
     def keeping_alive(

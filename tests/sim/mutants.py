@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Any
 from unittest.mock import patch
 
+from kvstore.api.store import StoreApi
 from kvstore.base.network.listeners import ReservedFiles
-from kvstore.extensions.zookeeper import server as zookeeper_server
 from kvstore.extensions.zookeeper import session as zookeeper
 from kvstore.extensions.zookeeper import watches as zookeeper_watches
 from kvstore.frontends.dns.responder import Responder
@@ -29,7 +29,6 @@ from kvstore.store.member.data import log_repair
 from kvstore.store.member.data.disk_monitor import DiskMonitor
 from kvstore.store.member.data.member_files import MemberFiles
 from kvstore.store.member.key_values import KeyValues
-from kvstore.store.member.leases.calls import LeaseCalls, Renewal
 from kvstore.store.member.leases.stalls import StallHistory
 from kvstore.store.member.membership.join_checker import JoinChecker
 from kvstore.store.member.membership.propagation import MembershipPropagation
@@ -524,21 +523,10 @@ def _moves_do_not_fence() -> Patches:
 
 @_mutant("M48", "ZooKeeper requests do not renew their session", "zookeeper")
 def _requests_do_not_renew() -> Patches:
-    renew_leases = LeaseCalls.renew
+    def renew(_self: StoreApi, lease_ids: Sequence[int], done: Callable[..., None]) -> None:
+        done([1] * len(lease_ids), None)
 
-    class SessionRenewal(Renewal):
-        pass
-
-    def renew(self: LeaseCalls, renewal: Renewal, done: Callable[..., None]) -> None:
-        if isinstance(renewal, SessionRenewal):
-            done([1] * len(renewal.lease_ids), None)
-        else:
-            renew_leases(self, renewal, done)
-
-    return [
-        patch.object(LeaseCalls, "renew", renew),
-        patch.object(zookeeper_server, "Renewal", SessionRenewal),
-    ]
+    return [patch.object(StoreApi, "keep_many_alive", renew)]
 
 
 @_mutant("M49", "every stall of a slow leader extends a lease, not only the longest", "throttled")

@@ -249,10 +249,10 @@ class Process:
         runtime_of(node).opened.files.spool = lambda _stream: None  # type: ignore[method-assign,assignment]
         self.registry = Registry(node)
         self.registry.start()
-        if self.world.params.zookeeper_clients:
-            self.zookeeper = ZooKeeperServer(node, ZOOKEEPER_PREFIX)
-            self.zookeeper.start()
         api = build_api(node, self.registry.service)
+        if self.world.params.zookeeper_clients:
+            self.zookeeper = ZooKeeperServer(api.context, ZOOKEEPER_PREFIX)
+            self.zookeeper.start()
         await until(api.authenticator.start(), node.wait_stopped())
         if not node.stopped:
             self.table = api.table

@@ -34,6 +34,7 @@ from tests.unit.extensions.consul.sessions.test_lock_delays import acquire, sess
 from tests.unit.extensions.mesh.services import test_retention as mesh
 from tests.unit.extensions.zookeeper import test_sessions as zookeeper
 from tests.unit.extensions.zookeeper.bridge import test_bridge as bridge
+from tests.unit.extensions.zookeeper.sessions import node_of
 from tests.unit.registry.cluster import (
     Observer,
     beating,
@@ -295,15 +296,15 @@ async def test_replaced_checker_reports_nothing(tmp_path, monkeypatch):
 @on_loop
 async def test_zookeeper_reaper_spares_nodes_in_use(tmp_path):
     async with zookeeper.serving(tmp_path, "a", "b") as (_, (leader, follower)):
-        tree, applier = leader.tree, runtime_of(follower.tree.member).core.applier
+        tree, applier = leader.tree, runtime_of(node_of(follower.tree)).core.applier
         await asyncio.sleep(1)
         await tree.write([Create("/c", flags=CreateMode.CONTAINER), Create("/c/a"), Delete("/c/a")])
         await tree.write([Create("/ttl", flags=CreateMode.TTL, ttl_ms=1)])
-        await follower.tree.member.linearize()
+        await node_of(follower.tree).linearize()
         applier.pause()
         due = await follower.tree.scan(lambda view: view.reapable(lambda *_: 3600))
         await tree.write(
-            [Create("/c/b"), SetData("/ttl", b"new")], time_ms=tree.member.wall_ms() + 9
+            [Create("/c/b"), SetData("/ttl", b"new")], time_ms=node_of(tree).wall_ms() + 9
         )
         applier.replace(applier.machine)
         for path, time_ms in due:
@@ -319,7 +320,7 @@ async def test_ttl_nodes_expire_on_time_after_a_clock_jump(tmp_path, ahead_ms):
         tree = server.tree
         await asyncio.sleep(1)
         await tree.write([Create("/ttl", flags=CreateMode.TTL, ttl_ms=15_000)])
-        move_clock(tree.member, ahead_ms)
+        move_clock(node_of(tree), ahead_ms)
         await asyncio.sleep(14)
         assert await tree.read(lambda view: view.get("/ttl"))
         await asyncio.sleep(1 + SCAN_INTERVAL_S * (2 if ahead_ms else 1))
@@ -332,7 +333,7 @@ async def test_owners_of_ttl_nodes_can_reconnect_after_an_outage(tmp_path):
     async with zookeeper.serving(tmp_path, "a") as (_, (server,)):
         await asyncio.sleep(1)
         nodes = [Create(path, flags=CreateMode.TTL, ttl_ms=ttl) for path, ttl in ttls_ms.items()]
-        await server.tree.write(nodes, time_ms=server.tree.member.wall_ms() - YEAR_MS)
+        await server.tree.write(nodes, time_ms=node_of(server.tree).wall_ms() - YEAR_MS)
     async with zookeeper.serving(tmp_path, "a") as (_, (server,)):
         for left in (ttls_ms, ("/alive", "/long"), ("/alive", "/long"), ("/alive",)):
             await asyncio.sleep(18)

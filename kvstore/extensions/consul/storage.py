@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequen
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final
 
+from kvstore.api.context import ExtensionContext
 from kvstore.api.unconverted import Unconverted
 from kvstore.base.result_meter import ResultMeter, task_reservation
 from kvstore.errors import LEASE_NOT_FOUND, PROPOSAL_DROPPED, EtcdError
@@ -97,8 +98,9 @@ async def read_values(
     return revision, [stored_value(each.kvs[0]) if each.kvs else None for each in found]
 
 
-async def keep_note(context: Unconverted, current: KeyValue, txn: TxnRequest) -> None:
+async def keep_note(new_context: ExtensionContext, current: KeyValue, txn: TxnRequest) -> None:
     """Adds a key's note to an edit of its value, because a note applies to only one revision."""
+    context = Unconverted(new_context)
     name = current.key.removeprefix(kv_prefix(context))
     if name == current.key or not (current.version and txn.success[0].HasField("request_put")):
         return

@@ -18,7 +18,6 @@ from kvstore.api.authenticated_api import (
     Route,
 )
 from kvstore.api.context import ExtensionContext
-from kvstore.api.unconverted import Unconverted
 from kvstore.base.network.origins import is_cross_origin
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.ui import limits
@@ -49,26 +48,25 @@ _SEE_OPENAPI: Final = f"GET {BASE}/openapi.json lists the available operations."
 class WebUi(AuthenticatedApi):
     """The web UI and HTTP API of one member."""
 
-    def __init__(self, new_context: ExtensionContext) -> None:
-        super().__init__(new_context)
-        context = Unconverted(new_context)
-        self._write_access = WriteAccess(context)
+    def __init__(self, context: ExtensionContext) -> None:
+        super().__init__(context)
+        self._registry = context.registry
+        self._write_access = WriteAccess(context.access)
         self._static_files = StaticFiles()
-        self._calls = context.calls
-        self._login = LoginHandlers(self._access, context.member.cluster.id)
-        self.stats = MemberStats(context.member, context.calls.table)
-        self._catalog = context.registry.catalog
-        service_list = ServiceList(self._catalog)
-        self._events = EventHandlers(context, service_list)
+        self._calls = calls = context.serve.rpc_client()
+        self._login = LoginHandlers(context.access, context.member.cluster_id)
+        self.stats = MemberStats(context)
+        service_list = ServiceList(context.registry)
+        self._events = EventHandlers(context, calls, service_list)
         groups = (
-            OverviewHandlers(context, service_list, self._write_access),
-            ServiceHandlers(context, service_list),
-            RegistrationHandlers(context),
-            HistoryHandlers(context),
+            OverviewHandlers(context, calls, service_list, self._write_access),
+            ServiceHandlers(context, calls, service_list),
+            RegistrationHandlers(context, calls),
+            HistoryHandlers(context, calls),
             self._events,
-            KeyHandlers(context),
-            *(each(context) for each in EXTENSION_HANDLERS),
-            ClusterHandlers(context, self.stats),
+            KeyHandlers(context, calls),
+            *(each(context, calls) for each in EXTENSION_HANDLERS),
+            ClusterHandlers(context, calls, self.stats),
             self._login,
             OpenApiHandlers(),
         )
@@ -138,14 +136,14 @@ class WebUi(AuthenticatedApi):
     async def _serve(
         self, route: ApiRoute, names: Mapping[str, bytes], client: AuthenticatedRequest
     ) -> Response:
-        if route.needs_catalog and not self._catalog.ready:
+        if route.needs_catalog and not self._registry.ready:
             await self._wait_for_services()
         return await self._handlers[route.name](ApiRequest(client, route, names))
 
     async def _wait_for_services(self) -> None:
         try:
             async with asyncio.timeout(limits.READY_WAIT_S):
-                await self._catalog.wait_ready()
+                await self._registry.wait_ready()
         except TimeoutError:
             raise UiApiError(
                 HTTPStatus.SERVICE_UNAVAILABLE,

@@ -11,30 +11,31 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from kvstore import __version__
+from kvstore.api.context import ExtensionContext
 from kvstore.api.member import MemberApi
-from kvstore.api.unconverted import Unconverted
 from kvstore.base.extension import contributed
 from kvstore.base.metrics import FastHistogram, exponential
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.overview import alarms, cluster_status
 from kvstore.extensions.ui.peer_methods import STATS_METHOD
-from kvstore.extensions.ui.request import ApiRequest
+from kvstore.extensions.ui.request import ApiRequest, HandlerGroup
 from kvstore.extensions.ui.response import json_bytes, respond_json
-from kvstore.frontends.grpc.call import MethodTable, UnaryMethod
+from kvstore.frontends.grpc.call import UnaryMethod
+from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.http.response import Response
-from kvstore.store.member.member import Member
 
 _BACKUP_STATUS: Final[Callable[[MemberApi, float], Awaitable[dict[str, Any] | None]] | None] = next(
     iter(contributed("ui.backup_status")), None
 )
 
 
-class ClusterHandlers:
+class ClusterHandlers(HandlerGroup):
     """Serves this member's view of the cluster."""
 
-    def __init__(self, context: Unconverted, stats: MemberStats) -> None:
-        self._context = context
-        self._member = context.member
+    def __init__(
+        self, context: ExtensionContext, calls: InProcessCalls, stats: MemberStats
+    ) -> None:
+        super().__init__(context, calls)
         self._stats = stats
         self._lock = asyncio.Lock()
         self._built_at = float("-inf")
@@ -53,37 +54,42 @@ class ClusterHandlers:
         return respond_json(self._body)
 
     async def _build(self) -> dict[str, Any]:
-        member = self._member
-        status = cluster_status(member)
-        members = member.machine.members
-        numbers = [int(each["id"], 16) for each in status["members"]]
-        all_stats, backup = await asyncio.gather(
-            asyncio.gather(*map(self._fetch_stats, numbers)), self._fetch_backup_status()
-        )
-        newest = max((each["raft_index"] for each in all_stats if each), default=0)
-        for each, number, stats in zip(status["members"], numbers, all_stats, strict=True):
-            each["client_urls"] = list(members[number].client_urls) if number in members else []
-            each["answers"] = bool(stats)
-            if stats:
+        status, members = cluster_status(self._member), self._member.members
+        all_stats, backup = await asyncio.gather(self._fetch_stats(), self._fetch_backup_status())
+        newest = max(each["raft_index"] for each in all_stats.values())
+        for each in status["members"]:
+            number = int(each["id"], 16)
+            each["client_urls"] = list(members[number].client_urls)
+            each["answers"] = number in all_stats
+            if stats := all_stats.get(number):
                 each["lag"] = max(newest - stats["applied_index"], 0)
                 each.update(stats)
-        return {"revision": member.revision, **status, "alarms": alarms(member), "backup": backup}
+        return {
+            "revision": self._store.revision,
+            **status,
+            "alarms": alarms(self._member),
+            "backup": backup,
+        }
 
     async def _fetch_backup_status(self) -> dict[str, Any] | None:
         """Returns None if no reachable member takes scheduled backups."""
         if _BACKUP_STATUS is None:
             return None
-        return await _BACKUP_STATUS(self._context.new.member, limits.STATS_TIMEOUT_S)
+        return await _BACKUP_STATUS(self._member, limits.STATS_TIMEOUT_S)
 
-    async def _fetch_stats(self, member: int) -> dict[str, Any]:
-        """Returns a member's statistics, or an empty dict if it is unresponsive or runs an
-        incompatible version."""
-        if member == self._member.member_id:
-            return self._stats.report()
-        response = await self._member.peer_rpc.try_call(
-            member, STATS_METHOD, None, limits.STATS_TIMEOUT_S
+    async def _fetch_stats(self) -> dict[int, dict[str, Any]]:
+        """Returns the statistics by member ID, except those of members that are unresponsive or
+        run an incompatible version."""
+        member = self._member
+        own = self._stats.report()
+        responses = await member.call_peers(
+            member.peers, STATS_METHOD, None, limits.STATS_TIMEOUT_S
         )
-        return response if isinstance(response, dict) and "applied_index" in response else {}
+        return {member.id: own} | {
+            number: response
+            for number, response in responses.items()
+            if isinstance(response, dict) and "applied_index" in response
+        }
 
 
 # ---- statistics of one member --------------------------------------------------------------------
@@ -120,9 +126,10 @@ class _TeeDurations(FastHistogram):
 class MemberStats:
     """Samples the request rate and latency of one member."""
 
-    def __init__(self, member: Member, table: MethodTable) -> None:
-        self._member = member
-        self._table = table
+    def __init__(self, context: ExtensionContext) -> None:
+        self._member = context.member
+        self._store = context.store
+        self._serve = context.serve
         self._durations = FastHistogram(_BOUNDS_S)
         self._requested_at = 0.0
         self._sampler: asyncio.Task[None] | None = None
@@ -131,11 +138,10 @@ class MemberStats:
 
     def report(self) -> dict[str, Any]:
         """Returns the member's statistics, and keeps sampling active for several more minutes."""
-        loop = asyncio.get_running_loop()
-        self._requested_at = loop.time()
+        self._requested_at = asyncio.get_running_loop().time()
         if self._sampler is None or self._sampler.done():
-            self._sampler = loop.create_task(self._sample(), name="web UI statistics")
-        status = self._member.status.endpoint()
+            self._sampler = self._member.start_task("web UI statistics", self._sample)
+        status = self._member.status()
         return {
             "version": status.version,
             "kvstore_version": __version__,
@@ -144,8 +150,8 @@ class MemberStats:
             "store_bytes": status.db_size,
             "store_in_use_bytes": status.db_in_use,
             "quota_bytes": status.quota,
-            "quota_charged_bytes": self._member.maintenance.quota.charged_bytes,
-            "disk_free_bytes": self._member.maintenance.disk.free_bytes,
+            "quota_charged_bytes": self._store.quota_charged_bytes,
+            "disk_free_bytes": self._member.free_disk_bytes,
             "problems": status.errors,
             "requests": list(self._requests),
             "latency_ms": list(self._latency_ms),
@@ -161,7 +167,7 @@ class MemberStats:
         loop = asyncio.get_running_loop()
         methods = [
             each
-            for each in self._table
+            for each in self._serve.rpc_methods()
             if isinstance(each, UnaryMethod) and each.service not in _BLOCKING_SERVICES
         ]
         for each in methods:
@@ -182,4 +188,4 @@ class MemberStats:
 
     def _count(self) -> int:
         """Returns the total number of requests. Each message on a stream is one request."""
-        return sum(each.received for each in self._table)
+        return sum(each.received for each in self._serve.rpc_methods())

@@ -11,7 +11,6 @@ everything.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
@@ -19,13 +18,13 @@ from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, cast
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.tasks import cancel_and_wait, poll_until, wait_event
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.keys import key_json, key_value_json
 from kvstore.extensions.ui.overview import alarms, cluster_status
-from kvstore.extensions.ui.request import ApiRequest, reject
+from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, json_text
 from kvstore.extensions.ui.service_list import RowChanges, ServiceList
 from kvstore.frontends.grpc.call import BidiMethod
@@ -45,7 +44,6 @@ from kvstore.registry.authorization import PRINCIPAL, may_read
 from kvstore.store.statemachine.auth.permissions import UserPermissions
 from kvstore.store.statemachine.tables import prefix_end
 
-_LOG = logging.getLogger(__name__)
 _HEADERS: Final[Mapping[str, str]] = {
     "Content-Type": "text/event-stream; charset=utf-8",
     "Cache-Control": "no-store",
@@ -166,11 +164,13 @@ class _Listener:
                 yield item.encoded(self.scope, permissions)
 
 
-class EventHandlers:
+class EventHandlers(HandlerGroup):
     """Serves GET /events."""
 
-    def __init__(self, context: Unconverted, service_list: ServiceList) -> None:
-        self._context = context
+    def __init__(
+        self, context: ExtensionContext, calls: InProcessCalls, service_list: ServiceList
+    ) -> None:
+        super().__init__(context, calls)
         self._service_list = service_list
         self._listeners: dict[_Listener, None] = {}
         self._pump: asyncio.Task[None] | None = None
@@ -183,8 +183,7 @@ class EventHandlers:
     def stop(self) -> None:
         """Closes all streams, so that their clients fail over to another member."""
         self._stopped = True
-        for listener in self._listeners:
-            listener.close()
+        self._close_streams()
         if self._pump is not None:
             self._pump.cancel()
 
@@ -237,15 +236,15 @@ class EventHandlers:
     def _watch_keys(self, req: ApiRequest, listener: _Listener) -> asyncio.Task[None]:
         prefix = req.key("keys")
         range_end = prefix_end(prefix) or b"\0"
-        self._context.member.users.permit_range(PRINCIPAL.get(), prefix or b"\0", range_end)
+        self._access.permit_read(PRINCIPAL.get(), prefix or b"\0", range_end)
         key_watch = asyncio.create_task(
             watch_keys(
-                self._context.calls,
+                self._calls,
                 req.caller,
                 prefix,
                 listener.sent_revisions["keys"],
                 listener.put_keys,
-                lambda: self._context.member.revision,
+                lambda: self._store.revision,
             ),
             name="web UI key watch",
         )
@@ -255,10 +254,9 @@ class EventHandlers:
 
     async def _wait_for_revision(self, revision: int) -> None:
         """Waits until this member has reached a revision that the client saw on another member."""
-        catalog = self._context.registry.catalog
         # Poll, because any write advances the revision and no callback reports them all.
         await poll_until(
-            lambda: catalog.revision >= revision, limits.REVISION_POLL_S, limits.READY_WAIT_S
+            lambda: self._registry.revision >= revision, limits.REVISION_POLL_S, limits.READY_WAIT_S
         )
 
     async def _stream(self, req: ApiRequest, listener: _Listener) -> Response:
@@ -266,13 +264,12 @@ class EventHandlers:
         response = Response(headers=_HEADERS)
         write = req.request.start_stream(response)
         await _write(req, write, b"retry: 1000\nid: %d\n\n" % min(listener.sent_revisions.values()))
-        authenticator = self._context.authenticator
         while not listener.closed:
             listener.woken.clear()
             permissions = None
-            if authenticator.enabled:
+            if self._access.enabled:
                 try:  # this also keeps the token alive
-                    permissions = await authenticator.authenticate(req.request, req.token)
+                    permissions = await self._access.authenticate(req.request, req.token)
                 except EtcdError as error:
                     detach(error)
                     break
@@ -296,12 +293,16 @@ class EventHandlers:
         """Starts the pump unless it is running."""
         if self._pump is None or self._pump.done():
             self._cluster = self._cluster_event()
-            self._pump = asyncio.get_running_loop().create_task(
-                self._run_pump(), name="web UI events"
-            )
-            self._pump.add_done_callback(self._on_pump_done)
+            self._pump = self._member.start_task("web UI events", self._run_pump)
 
     async def _run_pump(self) -> None:
+        """After a failure, changes may be missing, so the clients must reconnect."""
+        try:
+            await self._broadcast_changes()
+        finally:
+            self._close_streams()
+
+    async def _broadcast_changes(self) -> None:
         """Broadcasts changes while there are listeners."""
         while self._listeners:
             await wait_event(self._service_list.changed, limits.CLUSTER_S)
@@ -340,17 +341,12 @@ class EventHandlers:
                 listener.put(progress)
                 listener.put(_KEEPALIVE)
 
-    def _on_pump_done(self, pump: asyncio.Task[None]) -> None:
-        """Closes all streams if the pump failed, so that their clients reconnect."""
-        if not pump.cancelled() and (error := pump.exception()) is not None:
-            _LOG.error(
-                "the web UI event stream failed; please report this as a bug", exc_info=error
-            )
-            for listener in self._listeners:
-                listener.close()
+    def _close_streams(self) -> None:
+        for listener in self._listeners:
+            listener.close()
 
     def _cluster_event(self) -> bytes:
-        member = self._context.member
+        member = self._member
         payload: dict[str, Any] = {"cluster": cluster_status(member), "alarms": alarms(member)}
         return f"event: cluster\ndata: {json_text(payload)}\n".encode()
 

@@ -7,10 +7,12 @@ from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import quote
 
+from kvstore.api.context import ExtensionContext
 from kvstore.base.extension import contributed
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, json_text, respond, respond_json
+from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.http.headers import parse_unsigned
 from kvstore.frontends.http.response import Response
 from kvstore.frontends.http.time_slicing import time_sliced
@@ -24,7 +26,6 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.registry.authorization import PRINCIPAL
-from kvstore.store.member.reads.metered_read import read_metered
 from kvstore.store.statemachine.auth.permissions import UserPermissions
 from kvstore.store.statemachine.tables import prefix_end
 
@@ -67,17 +68,21 @@ def _folder(folder: Any) -> dict[str, Any]:
 class KeyHandlers(HandlerGroup):
     """Serves the /keys endpoints."""
 
+    def __init__(self, context: ExtensionContext, calls: InProcessCalls) -> None:
+        super().__init__(context, calls)
+        self._context = context
+
     # ---- reading ---------------------------------------------------------------------------
 
     async def keys(self, req: ApiRequest) -> Response:
         """GET /keys"""
         prefix, delimiter = req.key("prefix"), req.key("delimiter")
         start, limit = max(_cursor(req.text("after")), prefix), req.number("limit")
-        revision = self._member.revision
+        revision = self._store.revision
         folders: dict[bytes, str] = {}
         keys: list[str] = []
         next_cursor = ""
-        for first, stop in _readable(self._authenticator.permissions(), start, prefix_end(prefix)):
+        for first, stop in _readable(self._access.current_permissions(), start, prefix_end(prefix)):
             remaining = limit - len(folders) - len(keys)
             if remaining <= 0:
                 next_cursor = _write_cursor(first)
@@ -132,8 +137,8 @@ class KeyHandlers(HandlerGroup):
     async def _history(self, req: ApiRequest) -> Response:
         """Returns the versions of a key, newest first."""
         key, before = req.keys["key"], req.number("revision")
-        self._member.users.permit_range(PRINCIPAL.get(), key, b"")
-        versions, next_cursor = await self._member.kv.read_async(
+        self._access.permit_read(PRINCIPAL.get(), key)
+        versions, next_cursor = await self._store.read_async(
             lambda view: view.versions(key, before, limits.VERSIONS_MAX, limits.VERSIONS_BYTES_MAX),
             linearizable=False,
         )
@@ -143,16 +148,15 @@ class KeyHandlers(HandlerGroup):
             )
             for revision, kv in versions
         ]
-        self._member.users.permit_range(PRINCIPAL.get(), key, b"")
+        self._access.permit_read(PRINCIPAL.get(), key)
         return respond(
-            {"revision": self._member.revision, "versions": versions_json, "next": next_cursor}
+            {"revision": self._store.revision, "versions": versions_json, "next": next_cursor}
         )
 
     async def _list_level(
         self, span: tuple[bytes, bytes | None], cut: int, delimiter: bytes, limit: int
     ) -> Any:
-        return await read_metered(
-            self._member.kv,
+        return await self._store.read_async(
             lambda view: view.list_level(span, cut, delimiter, limit),
             copies=limits.LISTED_KEY_COPIES,
             linearizable=False,
@@ -166,7 +170,7 @@ class KeyHandlers(HandlerGroup):
             reject("Content-Range is not supported", "Send the whole value.")
         put = PutRequest(
             key=req.keys["key"],
-            value=await req.body(self._context.max_request_bytes),
+            value=await req.body(self._store.max_request_bytes),
             lease=_lease(req.text("lease")),
         )
         if req.flag("preserve") and req.text("lease"):

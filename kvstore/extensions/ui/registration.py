@@ -18,7 +18,6 @@ from kvstore.model.instances import Instance, decode
 from kvstore.model.limits import DEFAULT_GRACE_S
 from kvstore.model.names import ValidationError, check_instance_id, instance_key
 from kvstore.pb import registry_pb2 as pb
-from kvstore.registry.authorization import PRINCIPAL, permit_key
 from kvstore.registry.catalog_entries import CatalogEntry
 from kvstore.registry.ownership import with_token
 
@@ -86,7 +85,7 @@ class RegistrationHandlers(HandlerGroup):
         registry, name = self._registry, requested.name
 
         async def attempt() -> tuple[CatalogEntry, bool]:
-            entry = registry.catalog.entry(name)
+            entry = registry.entry(name)
             stored = entry.instance if entry is not None else None
             if body.get("revision"):
                 _check_copy(requested, body, entry)
@@ -95,15 +94,12 @@ class RegistrationHandlers(HandlerGroup):
                     "invalid ttl_s 0: must be at least 1",
                     'For no heartbeats, send "lasting": true.',
                 )
-            revision = registry.catalog.revision_of(name)
+            revision = registry.revision_of(name)
             return await registry.register(
                 requested, persistent=persistent, caught_up=True, only_at=revision
             )
 
-        with registry.keeping_alive((), (name,), PRINCIPAL.get(), revives=False):
-            await registry.catch_up()
-            permit_key(self._member, instance_key(name))
-            return await registry.writes.run((instance_key(name),), attempt)
+        return await registry.change_instance(name, attempt, revives=False)
 
     async def heartbeat(self, req: ApiRequest) -> Response:
         """PUT /services/{service}/instances/{id}/heartbeat"""
@@ -123,7 +119,7 @@ class RegistrationHandlers(HandlerGroup):
     async def deregister(self, req: ApiRequest) -> Response:
         """DELETE /services/{service}/instances/{id}"""
         name = req.instance()
-        permit_key(self._member, instance_key(name))
+        self._access.permit_change(instance_key(name))
         last = (await self._registry.deregister(name, req.text("reason"))).last
         instance_json = representations.entry(last) if last and last.instance else None
         return respond({"existed": last is not None, "instance": instance_json})
@@ -131,7 +127,7 @@ class RegistrationHandlers(HandlerGroup):
     async def set_status(self, req: ApiRequest) -> Response:
         """POST /services/{service}/instances/{id}/status"""
         name = req.instance()
-        permit_key(self._member, instance_key(name))
+        self._access.permit_change(instance_key(name))
         body = await req.string_fields("status", "reported", "reason", "expected")
         if ("status" in body) == ("reported" in body):
             reject(

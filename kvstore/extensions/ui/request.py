@@ -8,13 +8,14 @@ from http import HTTPStatus
 from typing import Any, Final, NamedTuple, NoReturn
 from urllib.parse import parse_qsl
 
+from kvstore.api.access import AccessApi
 from kvstore.api.authenticated_api import AuthenticatedRequest
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.context import ExtensionContext
 from kvstore.base.audit_notes import note_body
 from kvstore.extensions.ui import limits, schemas
 from kvstore.extensions.ui.response import UiApiError, is_unicode
 from kvstore.extensions.ui.schemas import Schema
-from kvstore.frontends.http.authentication import HttpAuthenticator
+from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.http.bodies import parse_body
 from kvstore.frontends.http.headers import content_type, is_json, parse_unsigned
 from kvstore.model.fields import InstanceName, ServiceName
@@ -86,9 +87,9 @@ def reject(message: str, do: str = "Correct the request.") -> NoReturn:
     raise UiApiError(HTTPStatus.BAD_REQUEST, "invalid", message, do)
 
 
-def permit(authenticator: HttpAuthenticator, service: ServiceName) -> None:
+def permit(access: AccessApi, service: ServiceName) -> None:
     """Raises unless the client currently has read permission on the whole service."""
-    permissions = authenticator.permissions()
+    permissions = access.current_permissions()
     if permissions is not None and not may_read(permissions, service):
         raise permissions.error
 
@@ -96,12 +97,13 @@ def permit(authenticator: HttpAuthenticator, service: ServiceName) -> None:
 class HandlerGroup:
     """Base class of a group of API handlers. Each handler method is named after its route."""
 
-    def __init__(self, context: Unconverted) -> None:
-        self._context = context
-        self._member = context.member
+    def __init__(self, context: ExtensionContext, calls: InProcessCalls) -> None:
+        """`calls` is the web UI's client of this member's RPCs, which stops with the web UI."""
+        self._store = context.store
         self._registry = context.registry
-        self._calls = context.calls
-        self._authenticator = context.authenticator
+        self._access = context.access
+        self._member = context.member
+        self._calls = calls
 
 
 class ApiRequest:

@@ -17,13 +17,13 @@ from functools import lru_cache
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
+from kvstore.api.registry import RegistryApi
 from kvstore.extensions.ui import limits, representations
 from kvstore.extensions.ui.response import json_text
 from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.fields import ROUTABLE, ServiceName, Status
 from kvstore.model.routability import routable
 from kvstore.registry.authorization import may_read
-from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_entries import CatalogEntry, Delta, SelfPreservationRecord
 from kvstore.store.statemachine.auth.permissions import UserPermissions
 
@@ -74,8 +74,8 @@ class ServiceList:
     host.
     """
 
-    def __init__(self, catalog: Catalog) -> None:
-        self._catalog = catalog
+    def __init__(self, registry: RegistryApi) -> None:
+        self._registry = registry
         self._rows: dict[ServiceName, ServiceRow] = {}
         """Rows by service, with the most recently changed last."""
         self._lists: dict[UserPermissions | None, list[ServiceRow]] = {}
@@ -90,7 +90,7 @@ class ServiceList:
         self.revision = 0
         """The revision that the rows reflect."""
         self._lock = asyncio.Lock()
-        self._indexer = catalog.follow("ui services", self._mark_dirty)
+        self._indexer = registry.follow("ui services", self._mark_dirty)
         """It runs from the first request until the cache has been idle for a while."""
         self._idle_timer: asyncio.TimerHandle | None = None
         self.changed = asyncio.Event()
@@ -143,14 +143,14 @@ class ServiceList:
 
     async def _sync(self) -> None:
         """Brings the rows up to date."""
-        await self._catalog.wait_ready()
+        await self._registry.wait_ready()
         async with self._lock:
             if self._idle_timer is not None:
                 self._idle_timer.cancel()
             if not self._indexer.is_running:
                 self._indexer.start()
                 self._removed.clear()
-                self._removed_after = self._catalog.revision
+                self._removed_after = self._registry.revision
             try:
                 while not self._indexer.ready:
                     await self._indexer.wait_ready()
@@ -165,9 +165,8 @@ class ServiceList:
         self.changed.set()
 
     async def _refresh(self) -> None:
-        catalog = self._catalog
-        revision = catalog.revision
-        records = dict(catalog.self_preservation)
+        revision = self._registry.revision
+        records = dict(self._registry.self_preservation)
         names = self._dirty
         names |= {
             name
@@ -185,7 +184,7 @@ class ServiceList:
 
     async def _refresh_row(self, name: ServiceName) -> None:
         """Refreshes one service's row, which may then be newer than the others."""
-        revision, service = self._catalog.revision, self._catalog.service(name)
+        revision, service = self._registry.revision, self._registry.service(name)
         if service is None:
             if name in self._rows:
                 self._replace(name, None)

@@ -10,7 +10,7 @@ import re
 from http import HTTPStatus
 from typing import Final
 
-from kvstore.api.unconverted import Unconverted
+from kvstore.api.access import AccessApi
 from kvstore.base.network.origins import LOCAL_NAME, address_of, name_of
 from kvstore.extensions.ui.response import UiApiError
 from kvstore.frontends.http.request import Request
@@ -23,13 +23,12 @@ client's."""
 class WriteAccess:
     """The write access policy of one member."""
 
-    def __init__(self, context: Unconverted) -> None:
-        self._authenticator = context.authenticator
-        self._allow_remote = context.http_writes
+    def __init__(self, access: AccessApi) -> None:
+        self._access = access
 
     def may_change(self, request: Request) -> bool:
         """Returns whether this client may write at all."""
-        return self._authenticator.enabled or self._allow_remote or _is_local(request)
+        return self._access.enabled or self._access.http_writes or _is_local(request)
 
     def check_caller(self, request: Request) -> None:
         """Raises `UiApiError` if this client may not write."""

@@ -15,6 +15,8 @@ from hashlib import blake2b
 from typing import Final
 from weakref import WeakValueDictionary
 
+from kvstore.api.access import AccessApi
+from kvstore.api.context import ExtensionContext
 from kvstore.base.audit_events import DENIED, LOGIN, OK, Actor
 from kvstore.base.audit_notes import CURRENT, AuditedRequest
 from kvstore.errors import AUTH_FAILED, NO_PASSWORD_USER, EtcdError, detach
@@ -23,12 +25,9 @@ from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.messages import Request
 from kvstore.extensions.zookeeper.session import MAX_CREDENTIAL_BYTES, MAX_IDENTITIES
 from kvstore.frontends.grpc.authentication import actor_of
-from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.frontends.grpc.keys import prefix_end
-from kvstore.frontends.grpc.services.method_table import GrpcApi
-from kvstore.pb import rpc_pb2
 from kvstore.security.tokens import digest_of
-from kvstore.store.member.member import Member
 from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
 
 _LOG = logging.getLogger(__name__)
@@ -38,32 +37,33 @@ _WARNING_INTERVAL_S: Final = 10.0
 class AccessPolicy:
     """Looks up permissions for all connections of a member."""
 
-    def __init__(self, member: Member, api: GrpcApi, settings: ZooKeeperSettings) -> None:
-        self.member = member
-        self.authenticator = api.authenticator
-        self.slow_requests = api.table.slow_requests
+    def __init__(self, context: ExtensionContext, settings: ZooKeeperSettings) -> None:
+        self.access = context.access
+        self.store = context.store
+        self._member = context.member
+        self.slow_requests = context.serve.slow_requests
         self.settings = settings
         self.default = Principal(AuthMethod.CERTIFICATE, settings.user) if settings.user else None
         self._end = prefix_end(settings.prefix)
-        self.logins = Logins(api)
+        self.logins = Logins(context.access)
         self._warned_at = float("-inf")
 
     @property
     def enabled(self) -> bool:
         """Whether kvstore's authentication is enabled."""
-        return self.authenticator.auth.enabled
+        return self.access.enabled
 
     @property
     def stale(self) -> bool:
         """Whether this member's users and permissions may be out of date."""
-        return self.enabled and self.member.maintenance.staleness.error is not None
+        return self.access.enabled and self.access.staleness_error is not None
 
     def permissions(self, principal: Principal | None) -> tuple[bool, bool]:
         """Returns whether a principal may read the tree, and whether it may also change it."""
         if not self.enabled:
             return True, True
         try:
-            granted = self.authenticator.auth.permissions(principal)
+            granted = self.access.state.permissions(principal)
         except EtcdError as error:
             detach(error)
             return False, False
@@ -74,7 +74,7 @@ class AccessPolicy:
 
     def warn(self, address: str, principal: Principal | None) -> None:
         """Logs why a client is denied, which ZooKeeper's error codes cannot express."""
-        now = self.member.clock()
+        now = self._member.clock()
         if now - self._warned_at < _WARNING_INTERVAL_S:
             return
         self._warned_at = now
@@ -143,7 +143,7 @@ class ConnectionAccess:
         if accepted:
             # As with a certificate, the member vouches for the name, and no stored password does.
             self._sasl_user = Principal(AuthMethod.CERTIFICATE, user)
-        if (log := self._policy.authenticator.audit_log) is not None:
+        if (log := self._policy.access.audit_log) is not None:
             log.record(
                 LOGIN,
                 (auditing.API, self._peer, user, "sasl"),
@@ -170,7 +170,7 @@ class ConnectionAccess:
         logins = policy.logins
         pairs = [each.decode(errors="replace").partition(":")[::2] for each in self.pending]
         self.pending = {}
-        await policy.member.linearize()
+        await policy.store.linearize()
         tried = False
         tokens = [logins.by_token(password, peer) for _, password in pairs]
         for (name, password), principal in zip(pairs, tokens, strict=True):
@@ -180,7 +180,7 @@ class ConnectionAccess:
             )
             if (
                 principal is None
-                and name in policy.authenticator.auth.users
+                and name in policy.access.state.users
                 and not (is_logged_in or logins.has_failed(name, password, peer))
             ):
                 tried = True
@@ -203,7 +203,7 @@ class ConnectionAccess:
     ) -> None:
         """Adds a write or a denial to the audit log. `paths` are those of the results."""
         policy = self._policy
-        if (log := policy.authenticator.audit_log) is not None:
+        if (log := policy.access.audit_log) is not None:
             auditing.record(
                 log, self.actor, policy.settings.prefix, request, code, zxid, paths, session_id
             )
@@ -226,7 +226,6 @@ class ConnectionAccess:
 # sessions would expire while they wait.
 
 
-_AUTHENTICATE: Final = "/etcdserverpb.Auth/Authenticate"
 _OPERATION: Final = "addAuth"
 _CACHE_SIZE: Final = 10_000
 
@@ -234,9 +233,8 @@ _CACHE_SIZE: Final = 10_000
 class Logins:
     """The logins of one member's ZooKeeper port."""
 
-    def __init__(self, api: GrpcApi) -> None:
-        self._authenticator = api.authenticator
-        self._calls = InProcessCalls(api.table)
+    def __init__(self, access: AccessApi) -> None:
+        self._access = access
         self._key = secrets.token_bytes(32)
         self._verified: dict[bytes, Principal] = {}
         """Successful logins, by a keyed hash of the name and password."""
@@ -249,7 +247,7 @@ class Logins:
 
     def by_token(self, token: str, peer: str) -> Principal | None:
         """Returns the principal of a long-lived token, or None if there is no such token."""
-        record = self._authenticator.auth.token_of(digest_of(token))
+        record = self._access.state.token_of(digest_of(token))
         if record is None:
             return None
         principal = Principal(AuthMethod.TOKEN, record.user, record.fingerprint)
@@ -262,7 +260,7 @@ class Logins:
         return self._attempt_key(name, password, peer) in self._wrong
 
     def _attempt_key(self, name: str, password: str, peer: str) -> bytes:
-        user = self._authenticator.auth.users.get(name)
+        user = self._access.state.users.get(name)
         attempt = peer.rpartition(":")[0], name, password, user and user.password
         return blake2b(repr(attempt).encode(), key=self._key).digest()
 
@@ -275,7 +273,7 @@ class Logins:
             if principal and attempt not in self._guessers and self._is_valid(principal):
                 self.audit(principal, peer, OK)
                 return principal
-            if name in self._authenticator.auth.users:
+            if name in self._access.state.users:
                 self._guessers[attempt] = None
                 if len(self._guessers) > _CACHE_SIZE:
                     self._clear()
@@ -294,7 +292,7 @@ class Logins:
 
     def audit(self, principal: Principal, peer: str, result: str) -> None:
         """Records a login that the Authenticate RPC has not recorded."""
-        if (log := self._authenticator.audit_log) is not None:
+        if (log := self._access.audit_log) is not None:
             log.record(LOGIN, actor_of(auditing.API, peer, principal), _OPERATION, result, {})
 
     def _clear(self) -> None:
@@ -303,7 +301,7 @@ class Logins:
 
     def _is_valid(self, principal: Principal) -> bool:
         try:
-            self._authenticator.auth.permissions(principal)
+            self._access.state.permissions(principal)
         except EtcdError as error:
             detach(error)
             return False
@@ -311,9 +309,8 @@ class Logins:
 
     async def _verify(self, name: str, password: str, peer: str) -> Principal | None:
         CURRENT.set(AuditedRequest(auditing.API, peer, _OPERATION, LOGIN))
-        request = rpc_pb2.AuthenticateRequest(name=name, password=password)
         try:
-            response = await self._calls.call(_AUTHENTICATE, request, CallerInfo({}, peer, None))
+            token = await self._access.log_in(name, password, CallerInfo({}, peer, None))
         except EtcdError as error:
             if error not in (AUTH_FAILED, NO_PASSWORD_USER):
                 raise
@@ -321,8 +318,8 @@ class Logins:
             return None
         finally:
             CURRENT.set(None)
-        caller = CallerInfo({"token": response.token}, peer, None)
-        principal = await self._authenticator.wait(caller)
+        caller = CallerInfo({"token": token}, peer, None)
+        principal = await self._access.authenticate_call(caller)
         # A JWT would become invalid with any change to any user. A login lasts until this user's
         # password changes.
         return principal and Principal(AuthMethod.LOGIN, principal.user, principal.at)

@@ -10,9 +10,9 @@ from time import monotonic
 from typing import Final
 
 from kvstore import __version__
+from kvstore.api.context import ExtensionContext
 from kvstore.base.tasks import shielded
 from kvstore.extensions.zookeeper.connection import Listener
-from kvstore.store.member.member import Member
 
 _VERSION: Final = f"3.9.0-kvstore-{__version__}, built on 01/01/1970 00:00 UTC"
 """Clients choose features by the number, and some parsers require a date."""
@@ -24,8 +24,9 @@ _COUNTING_SHARE: Final = 100
 class FourLetterCommands:
     """Runs the commands of one listener."""
 
-    def __init__(self, member: Member, listener: Listener) -> None:
-        self._member = member
+    def __init__(self, context: ExtensionContext, listener: Listener) -> None:
+        self._member = context.member
+        self._store = context.store
         self._listener = listener
         self._started = monotonic()
         self._counting: asyncio.Task[int] | None = None
@@ -56,15 +57,9 @@ class FourLetterCommands:
     @property
     def _mode(self) -> str:
         member = self._member
-        if len(member.machine.members) == 1:
+        if len(member.members) == 1:
             return "standalone"
-        return (
-            "leader"
-            if member.is_leader
-            else "observer"
-            if member.cluster.is_learner
-            else "follower"
-        )
+        return "leader" if member.is_leader else "observer" if member.is_learner else "follower"
 
     def _summary(self, nodes: int, *, with_clients: bool) -> list[str]:
         listener = self._listener
@@ -84,7 +79,7 @@ class FourLetterCommands:
             f"Sent: {metrics.sent}",
             f"Connections: {len(listener.connections)}",
             f"Outstanding: {metrics.outstanding}",
-            f"Zxid: {self._member.revision:#x}",
+            f"Zxid: {self._store.revision:#x}",
             f"Mode: {self._mode}",
             f"Node count: {nodes}",
         ]
@@ -109,10 +104,8 @@ class FourLetterCommands:
         }
         if self._mode == "leader":
             # Solr compares this number with the followers that it can reach.
-            members = self._member.machine.members
-            followers = sum(
-                not members[each].is_learner for each in self._member.cluster.connected_members
-            )
+            members = self._member.members
+            followers = sum(not members[each].is_learner for each in self._member.connected_peers)
             values["followers"] = values["synced_followers"] = followers
         return values
 
@@ -123,7 +116,7 @@ class FourLetterCommands:
             "secureClientPort": ports.get(True, -1),
             "minSessionTimeout": settings.min_timeout_ms,
             "maxSessionTimeout": settings.max_timeout_ms,
-            "serverId": self._member.member_id % 2**63,
+            "serverId": self._member.id % 2**63,
         }
 
     async def _count_nodes(self) -> int:

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.api.context import Component, ExtensionContext
-from kvstore.api.unconverted import Unconverted
 from kvstore.base.async_import import load
 from kvstore.base.extension import prefix_flags
 from kvstore.base.memory import SMALL_BYTES
@@ -187,9 +186,8 @@ def _require_certificates(settings: Settings, flag: str) -> None:
 
 def _component(settings: ZooKeeperSettings, context: ExtensionContext) -> None:
     context.member.share(settings)
-    old = Unconverted(context)
-    imports = ZooKeeperService(old.member, old.api.interceptors)
-    imports.register(old.api.table)
+    imports = ZooKeeperService(context.store)
+    context.serve.rpcs(imports)
     context.serve.while_serving(_serving(settings, imports, context))
 
 
@@ -202,23 +200,21 @@ async def _serving(
     from kvstore.extensions.zookeeper.listener import ZooKeeperListener
     from kvstore.extensions.zookeeper.server import ZooKeeperServer
 
-    old = Unconverted(context)
-    member = old.member
     async with contextlib.AsyncExitStack() as stack:
-        server = ZooKeeperServer(member, settings.prefix, settings)
-        protect = partial(member.users.keep_protected, settings.prefix)
-        await stack.enter_async_context(member.supervisor.running("zookeeper protection", protect))
+        server = ZooKeeperServer(context, settings.prefix, settings)
+        protect = partial(context.access.keep_protected, settings.prefix)
+        await stack.enter_async_context(context.member.running("zookeeper protection", protect))
         server.start()
         stack.push_async_callback(server.stop)
         if settings.services_path:
             await load("kvstore.extensions.zookeeper.bridge.bridge")
             from kvstore.extensions.zookeeper.bridge.bridge import Bridge
 
-            bridge = Bridge(member, old.registry.catalog, server.tree, settings.services_path)
+            bridge = Bridge(context, server.tree, settings.services_path)
             server.write_policy = bridge.ownership
             await stack.enter_async_context(bridge.running())
-        imports.importer = partial(import_nodes, server.tree, settings=settings)
-        listener = ZooKeeperListener(member, old.api, server)
+        imports.importer = partial(import_nodes, context.store, server.tree, settings=settings)
+        listener = ZooKeeperListener(context, server)
         stack.push_async_callback(listener.stop)
         context.member.metrics.register(listener.metrics)
         listener.listen(partial(context.serve.tcp_listener, "zookeeper"))

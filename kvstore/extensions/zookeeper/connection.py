@@ -61,7 +61,7 @@ class Connection(asyncio.Protocol):
         self._listener = listener
         self._metrics = listener.metrics
         self._transport: asyncio.Transport
-        self._access: ConnectionAccess
+        self._permissions: ConnectionAccess
         self._session: Session | None = None
         self._task: asyncio.Task[None] | None = None
         """The login or four-letter command in progress."""
@@ -114,12 +114,12 @@ class Connection(asyncio.Protocol):
             except ValueError:
                 self.warn("certificate is not valid DER, and so gives no x509 identity; reissue it")
         policy = self._listener.policy
-        self._access = ConnectionAccess(
+        self._permissions = ConnectionAccess(
             policy, peer_name(self._transport), certificate_user(transport)
         )
-        self._access.has_subject = bool(self.certificate_name)
-        if policy.authenticator.audit_log is not None:
-            self.audit = self._access.record
+        self._permissions.has_subject = bool(self.certificate_name)
+        if policy.access.audit_log is not None:
+            self.audit = self._permissions.record
         self.update_access()
         self._listener.add(self)
 
@@ -200,7 +200,7 @@ class Connection(asyncio.Protocol):
         wants_more = True
         while size - at >= 4 and not self._closed:
             length = int.from_bytes(buffer[at : at + 4])
-            if (self._logging_in or self._access.pending) and self._awaits_login(at, length):
+            if (self._logging_in or self._permissions.pending) and self._awaits_login(at, length):
                 wants_more = False
                 break
             if length > SMALL_BYTES and not self._admit_large(length):
@@ -262,7 +262,7 @@ class Connection(asyncio.Protocol):
         self._decoder = None
         xid, request = decoded
         if type(request) is AddAuth and request.scheme == "digest":
-            self._access.add_credentials(request[1])
+            self._permissions.add_credentials(request[1])
             self._credentials_at = monotonic()
             if self._resumes:
                 self._start_login_soon()
@@ -305,7 +305,7 @@ class Connection(asyncio.Protocol):
         established = self._session is not None and self.may_read
         working = self._task is not None and not self._task.done()
         if (self._closed or not (established or working)) and now > self._handshake_deadline:
-            if self._session is not None and self._access.admitted and not self.may_read:
+            if self._session is not None and self._permissions.admitted and not self.may_read:
                 self._listener.policy.warn(self.address, self.principal)
             self._drop("timeout")
         elif self._waiting_since and now - self._waiting_since > read_timeout_s(len(self._input)):
@@ -377,7 +377,7 @@ class Connection(asyncio.Protocol):
     def log_slow(self, request: Request, took_s: float, size: int, sent: int | None) -> None:
         """Adds a request to the log of slow requests."""
         self._listener.policy.slow_requests.record(
-            took_s, *self._access.actor[:3], *auditing.summary(request), size, sent
+            took_s, *self._permissions.actor[:3], *auditing.summary(request), size, sent
         )
 
     def _drop(self, reason: str, message: str = "") -> None:
@@ -391,10 +391,10 @@ class Connection(asyncio.Protocol):
 
     def update_access(self) -> None:
         """Applies the current users and permissions."""
-        access = self._access
-        keep = access.update()
-        self.principal = access.principal
-        self.may_read, self.may_write = access.may_read, access.may_write
+        permissions = self._permissions
+        keep = permissions.update()
+        self.principal = permissions.principal
+        self.may_read, self.may_write = permissions.may_read, permissions.may_write
         if not keep:
             self._drop("denied")
         elif self._input:
@@ -409,7 +409,7 @@ class Connection(asyncio.Protocol):
 
     def sasl_finished(self, user: str, accepted: bool) -> None:
         """Records the result of SASL authentication, and updates the permissions."""
-        self._access.sasl_finished(user, accepted)
+        self._permissions.sasl_finished(user, accepted)
         self.update_access()
 
     def _awaits_login(self, at: int, length: int) -> bool:
@@ -428,13 +428,13 @@ class Connection(asyncio.Protocol):
         self._login_timer = loop.call_later(_RESUMED_CREDENTIALS_GAP_S, self._start_login)
 
     def _start_login(self) -> None:
-        if self._access.pending and not self._logging_in and not self._closed:
+        if self._permissions.pending and not self._logging_in and not self._closed:
             self._logging_in = True
             self._start(self._log_in())
 
     async def _log_in(self) -> None:
         could_write = self.may_write
-        await self._access.log_in()
+        await self._permissions.log_in()
         self._logging_in = False
         self.update_access()
         if not self.may_read and monotonic() > self._handshake_deadline:

@@ -5,24 +5,31 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from kvstore.api.store import StoreApi
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.grpc.call import Call
-from kvstore.frontends.grpc.service import GrpcService, rpc
+from kvstore.frontends.grpc.service import RpcService, rpc
 from kvstore.pb import zookeeper_pb2 as pb
+from kvstore.store.member.callbacks import awaited
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.features import RAISE_REVISION
+from kvstore.store.statemachine.results import ApplyResult
 
 _REVISION_MAX: Final = 2**52
 """Metrics and JavaScript clients represent revisions exactly only up to twice this."""
 
+type _Importer = Callable[[pb.ImportNodesRequest], Awaitable[pb.ImportNodesResponse]]
 
-class ZooKeeperService(GrpcService):
+
+class ZooKeeperService(RpcService):
     """Implements kvstore.zookeeper.v1.ZooKeeper."""
 
     path = "/kvstore.zookeeper.v1.ZooKeeper/"
 
-    importer: Callable[[pb.ImportNodesRequest], Awaitable[pb.ImportNodesResponse]] | None = None
-    """Set once the member serves ZooKeeper clients."""
+    def __init__(self, store: StoreApi) -> None:
+        self._store = store
+        self.importer: _Importer | None = None
+        """Set once the member serves ZooKeeper clients."""
 
     @rpc("ImportNodes")
     async def import_nodes(
@@ -40,15 +47,17 @@ class ZooKeeperService(GrpcService):
         self, request: pb.RaiseRevisionRequest, call: Call
     ) -> pb.RaiseRevisionResponse:
         """Makes new zxids exceed those of another ensemble."""
-        member, revision = self._member, request.revision
+        store, revision = self._store, request.revision
         if not 0 < revision <= _REVISION_MAX:
             raise EtcdError(
                 Code.INVALID_ARGUMENT,
                 f"kvstore: cannot raise the revision to {revision}: use 1 to {_REVISION_MAX}",
             )
-        if revision <= member.revision:
-            return pb.RaiseRevisionResponse(revision=member.revision)
-        await member.maintenance.features.demand(RAISE_REVISION)
+        if revision <= store.revision:
+            return pb.RaiseRevisionResponse(revision=store.revision)
+        await store.enable_feature(RAISE_REVISION)
         payload = revision.to_bytes(8)
-        result = await member.write_async(CommandKind.RAISE_REVISION, payload, call.principal)
+        result: ApplyResult = await awaited(
+            lambda done: store.propose(CommandKind.RAISE_REVISION, payload, done, call.principal)
+        )
         return pb.RaiseRevisionResponse(revision=result.revision)

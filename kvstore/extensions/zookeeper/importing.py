@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from kvstore import errors
+from kvstore.api.store import StoreApi
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.model.names import ValidationError
@@ -37,20 +38,20 @@ _Result: Final = pb.NodeResult
 
 
 async def import_nodes(
-    tree: Tree, request: pb.ImportNodesRequest, settings: ZooKeeperSettings
+    store: StoreApi, tree: Tree, request: pb.ImportNodesRequest, settings: ZooKeeperSettings
 ) -> pb.ImportNodesResponse:
     """Compares the nodes with the tree, and writes the differences unless it has changed."""
     count = len(request.nodes)
     if count > _NODES_MAX or len({node.path for node in request.nodes}) < count:
         raise ValidationError(f"got {count} nodes: send at most {_NODES_MAX}, each path once")
-    await tree.member.maintenance.features.demand(ZOOKEEPER)
+    await store.enable_feature(ZOOKEEPER)
     for _ in range(_ATTEMPTS):
         results, operations = await tree.scan(partial(_plan, request, settings), linearizable=True)
         code: int = Code.OK
         if operations and not request.dry_run:
             code = (await tree.write(operations)).code
         if code == Code.OK:
-            limit = tree.member.config.max_request_bytes - len(tree.prefix) - _ENTRY_OVERHEAD_BYTES
+            limit = store.max_request_bytes - len(tree.prefix) - _ENTRY_OVERHEAD_BYTES
             return pb.ImportNodesResponse(results=results, max_node_bytes=limit)
         if code == Code.QUOTA_EXCEEDED:
             raise errors.NO_SPACE

@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
+from kvstore.api.context import ExtensionContext
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.model.instances import Instance
 from kvstore.model.key_copies import (
@@ -206,10 +207,10 @@ class Sequences(Rule):
         return decoded_path(key.removeprefix(self._nodes.keys.counters("")))
 
 
-async def protect_tree(context: Any, current: KeyValue, _txn: object) -> None:
+async def protect_tree(context: ExtensionContext, current: KeyValue, _txn: object) -> None:
     """Rejects the web UI's change to the tree, which would bypass ACLs, versions and child counts.
     A member that does not serve the tree recognizes it by its values."""
-    settings = context.parts.get(ZooKeeperSettings)
+    settings = context.member.shared(ZooKeeperSettings)
     if is_tree_value(current.value) or (settings and current.key.startswith(settings.prefix)):
         raise ValidationError(
             f"cannot change {current.key.decode(errors='replace')!r:.200}, which is part of "

@@ -9,6 +9,7 @@ from functools import partial
 from time import monotonic
 from typing import Final
 
+from kvstore.api.context import ExtensionContext
 from kvstore.api.tcp_listener import TcpListener
 from kvstore.base.network.listeners import MakeProtocol
 from kvstore.extensions.zookeeper.access import AccessPolicy
@@ -16,8 +17,6 @@ from kvstore.extensions.zookeeper.commands import FourLetterCommands
 from kvstore.extensions.zookeeper.connection import Connection
 from kvstore.extensions.zookeeper.metrics import ZooKeeperMetrics
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
-from kvstore.frontends.grpc.services.method_table import GrpcApi
-from kvstore.store.member.member import Member
 
 _LOG = logging.getLogger(__name__)
 _SWEEP_S: Final = 1.0
@@ -27,11 +26,11 @@ _WARNING_INTERVAL_S: Final = 10.0
 class ZooKeeperListener:
     """Connects sockets to a `ZooKeeperServer`."""
 
-    def __init__(self, member: Member, api: GrpcApi, server: ZooKeeperServer) -> None:
+    def __init__(self, context: ExtensionContext, server: ZooKeeperServer) -> None:
         self.server = server
-        self.policy = AccessPolicy(member, api, server.settings)
+        self.policy = AccessPolicy(context, server.settings)
         self.metrics = ZooKeeperMetrics(server)
-        self.run_command: Callable[[str], Awaitable[str]] = FourLetterCommands(member, self).run
+        self.run_command: Callable[[str], Awaitable[str]] = FourLetterCommands(context, self).run
         self.connections: dict[Connection, None] = {}
         self.ports: dict[bool, int] = {}
         """The first plaintext (False) and TLS (True) port."""
@@ -41,7 +40,7 @@ class ZooKeeperListener:
         self._warned_at: dict[str, float] = {}
         self._stopped = False
         self._sweep_timer = self._loop.call_later(_SWEEP_S, self._sweep)
-        api.authenticator.subscribers.append(self._on_auth_change)
+        context.access.subscribe(self._on_auth_change)
         if server.settings.required_schemes and not self.policy.enabled:
             _LOG.warning(
                 "ZooKeeper clients must authenticate, but the etcd API gives its clients the same "
@@ -64,7 +63,6 @@ class ZooKeeperListener:
         """Closes all connections. Their sessions continue on other members."""
         self._stopped = True
         self._sweep_timer.cancel()
-        self.policy.authenticator.subscribers.remove(self._on_auth_change)
         for listener in self._listeners:
             listener.close()
         for connection in list(self.connections):

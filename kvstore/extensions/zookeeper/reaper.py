@@ -11,9 +11,10 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
+from kvstore.api.member import MemberApi
+from kvstore.base.supervisor import Supervisor
 from kvstore.base.tasks import wait_event
 from kvstore.extensions.zookeeper.tree import Tree
-from kvstore.store.member.maintenance.cleanup import Ages
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.znodes.reads import TreeView
 from kvstore.store.statemachine.znodes.types import Reap
@@ -35,20 +36,16 @@ def _with_ephemerals(session_ids: set[int], tree: TreeView) -> Job[list[int]]:
     return found
 
 
-async def _repeat(work: Callable[[], Awaitable[None]]) -> None:
-    while True:
-        await work()
-
-
 class Reaper:
     """Cleans up after sessions as they end, and scans the tree periodically."""
 
-    def __init__(self, tree: Tree) -> None:
+    def __init__(self, member: MemberApi, tree: Tree) -> None:
+        self._member = member
         self._tree = tree
         self._ended: set[int] = set()
         self._scan_at = 0.0
-        self._ages = Ages(tree.member, trusted_s=2 * SCAN_INTERVAL_S)
-        self._started_at = tree.member.clock()
+        self._ages = member.ages(trusted_s=2 * SCAN_INTERVAL_S)
+        self._started_at = member.clock()
         self._wake = asyncio.Event()
 
     def session_ended(self, session_id: int) -> None:
@@ -68,17 +65,19 @@ class Reaper:
         """Deletes the ephemeral nodes of those sessions that have ended."""
         await self._close(await self._tree.scan(partial(_with_ephemerals, session_ids)))
 
-    async def run(self) -> None:
-        """Runs until it is canceled."""
-        await self._tree.ready()
+    def start(self, supervisor: Supervisor) -> None:
+        """Starts the background work, which stops with `supervisor`."""
         # Locks and elections wait for the end of a session, so it must not queue behind cleanup.
-        async with self._tree.member.supervisor.scope("zookeeper") as supervisor:
-            supervisor.start("ended sessions", partial(_repeat, self._reap_sessions))
-            supervisor.start("expired nodes", partial(_repeat, self._reap_nodes))
-            await asyncio.Future()
+        supervisor.start("ended sessions", partial(self._repeat, self._reap_sessions))
+        supervisor.start("expired nodes", partial(self._repeat, self._reap_nodes))
+
+    async def _repeat(self, work: Callable[[], Awaitable[None]]) -> None:
+        await self._tree.ready()
+        while True:
+            await work()
 
     async def _reap_sessions(self) -> None:
-        member = self._tree.member
+        member = self._member
         await wait_event(self._wake, self._scan_at - member.clock())
         await self._yield_to_leader()
         self._wake.clear()
@@ -96,22 +95,22 @@ class Reaper:
     async def _reap_nodes(self) -> None:
         tree = self._tree
         await self._yield_to_leader()
-        next_at = tree.member.clock() + SCAN_INTERVAL_S
+        next_at = self._member.clock() + SCAN_INTERVAL_S
         async with self._ages.sweeping():
             due = await tree.scan(lambda view: view.reapable(self._age_s), linearizable=True)
         for start in range(0, len(due), _CONCURRENT_COMMANDS):
             chunk = due[start : start + _CONCURRENT_COMMANDS]
             await asyncio.gather(*[tree.write([Reap(path)], time_ms=at) for path, at in chunk])
-        await asyncio.sleep(next_at - tree.member.clock())
+        await asyncio.sleep(next_at - self._member.clock())
 
     def _age_s(self, path: str, modified_ms: int) -> float:
         """After an outage or a restore, a TTL node's owner gets time to reconnect and modify it."""
         age_s = self._ages.age_s(path, modified_ms)
-        running_s = self._tree.member.clock() - self._started_at
+        running_s = self._member.clock() - self._started_at
         return min(age_s, running_s) if running_s < _START_GRACE_S else age_s
 
     async def _yield_to_leader(self) -> None:
-        if not self._tree.member.is_leader:
+        if not self._member.is_leader:
             await asyncio.sleep(_FOLLOWER_DELAY_S)
 
     async def _close(self, session_ids: list[int]) -> None:

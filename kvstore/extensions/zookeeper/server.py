@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from kvstore.base.tasks import cancel_and_wait
+from kvstore.api.context import ExtensionContext
 from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper import jute
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
@@ -22,9 +22,7 @@ from kvstore.extensions.zookeeper.reaper import Reaper
 from kvstore.extensions.zookeeper.session import Session, WritePolicy
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.extensions.zookeeper.watches import WatchTable
-from kvstore.store.member.leases.calls import Renewal
 from kvstore.store.member.limits import MAX_RENEWALS_PER_CALL
-from kvstore.store.member.member import Member
 from kvstore.store.statemachine.znodes.acls import permits
 from kvstore.store.statemachine.znodes.reads import TreeView
 from kvstore.store.statemachine.znodes.types import Acl, NodeEvent, Perm
@@ -38,11 +36,11 @@ class ZooKeeperServer:
     """Serves ZooKeeper sessions from a running member. It is the tree's `TreeListener`."""
 
     def __init__(
-        self, member: Member, prefix: bytes, settings: ZooKeeperSettings | None = None
+        self, context: ExtensionContext, prefix: bytes, settings: ZooKeeperSettings | None = None
     ) -> None:
         self.settings = settings or ZooKeeperSettings()
-        self.tree = Tree(member, prefix, self)
-        self.reaper = Reaper(self.tree)
+        self.tree = Tree(context, prefix, self)
+        self.reaper = Reaper(context.member, self.tree)
         self.write_policy: WritePolicy | None = None
         self.watches: WatchTable[Session] = WatchTable()
         self.connections: dict[Session, None] = {}
@@ -50,42 +48,41 @@ class ZooKeeperServer:
         """The connections that own a session, by its ID."""
         self.disconnected: list[Session] = []
         """The connections closed since the last tick whose last request still needs a renewal."""
-        self._member = member
+        self._context = context
+        self._member = context.member
+        self._store = context.store
+        self._supervisor = context.member.task_scope("zookeeper")
+        self._is_running = False
         self._leader_seen_at = -float("inf")
-        self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
-        """Starts the background work."""
-        tree, settings = self.tree, self.settings
-        is_secured = settings.sasl_passwords or settings.required_schemes or settings.super_users
-        tree.start(with_security=bool(is_secured))
-        self._tasks = [asyncio.create_task(self.reaper.run()), asyncio.create_task(self._run())]
+        """Starts the background work. A server can be started only once."""
+        settings = self.settings
+        is_secured = any((settings.sasl_passwords, settings.required_schemes, settings.super_users))
+        self._is_running = True
+        self.tree.start(with_security=is_secured)
+        self.reaper.start(self._supervisor)
+        self._supervisor.start("session renewals", self._run)
 
     async def stop(self) -> None:
         """Closes all connections. Their sessions can move to other members."""
-        tasks, self._tasks = self._tasks, []
+        self._is_running = False
         self._close_all("the member is stopping")
-        await cancel_and_wait(*tasks)
-        if tasks:
-            await self.tree.stop()
+        await self._supervisor.stop()
+        await self.tree.stop()
 
     @property
     def serving(self) -> bool:
         """Whether this member accepts sessions. It continues to during a normal election."""
         member = self._member
-        if (
-            not self._tasks
-            or member.stopped
-            or member.maintenance.disk.fenced
-            or not self.tree.enabled
-        ):
+        if not (self._is_running and member.is_available and self.tree.enabled):
             return False
-        grace_s = _LEADERLESS_ELECTIONS * member.cluster.timing.election_s
+        grace_s = _LEADERLESS_ELECTIONS * member.election_s
         return bool(member.leader_id) or member.clock() - self._leader_seen_at < grace_s
 
     def connection(self, client: Client) -> Session:
         """Returns the state machine for a new connection."""
-        session = Session(self, client)
+        session = Session(self._context, self, client)
         self.connections[session] = None
         return session
 
@@ -115,7 +112,7 @@ class ZooKeeperServer:
         ]
         if not triggered:
             return
-        with self._member.machine.peek() as view:
+        with self._store.peek_view() as view:
             tree = TreeView(view, self.tree.prefix)
             # A multi can have thousands of events with one long ACL.
             readers: dict[tuple[Acl, ...], dict[Session, bool]] = {}
@@ -171,8 +168,7 @@ class ZooKeeperServer:
         for start in range(0, len(due) if self._member.leader_id else 0, MAX_RENEWALS_PER_CALL):
             chunk = due[start : start + MAX_RENEWALS_PER_CALL]
             ids = [session.id for session in chunk]
-            done = partial(self._renewed, chunk, now)
-            self._member.leases.renew(Renewal(ids, permitted=True, wait=False), done)
+            self._store.keep_many_alive(ids, partial(self._renewed, chunk, now))
 
     def _check(self, session: Session, now: float) -> bool:
         """Closes a connection that has timed out. Returns whether its lease needs a renewal."""

@@ -27,6 +27,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Final, Protocol
 
+from kvstore.api.context import ExtensionContext
 from kvstore.base.memory import MEMORY
 from kvstore.errors import (
     DISK_SPACE_LOW,
@@ -174,7 +175,7 @@ def _has_x509_acl(operations: Sequence[Operation], tree: TreeView) -> Job[bool]:
 class Session(Pipeline):
     """One connection of a session."""
 
-    def __init__(self, host: SessionHost, client: Client) -> None:
+    def __init__(self, context: ExtensionContext, host: SessionHost, client: Client) -> None:
         super().__init__(host.tree, client)
         self.timeout_ms = 0
         self.epoch = 0
@@ -185,11 +186,13 @@ class Session(Pipeline):
         self._sasl = SaslExchange(host.settings.sasl_passwords)
         self.closing = False
         """Whether the client's closeSession is being replicated."""
-        self.active_at = self.renewed_at = host.tree.member.clock()
+        self.active_at = self.renewed_at = context.member.clock()
         self.renewal_due_at: float | None = None
         """The time of the oldest sign of life that has not renewed the lease yet."""
         self._host = host
-        self._member = host.tree.member
+        self._member = context.member
+        self._store = context.store
+        self._access = context.access
         self._resumes = False
         self._has_ephemerals = False
         """Whether a session that is resumed without write permission has ephemeral nodes."""
@@ -204,7 +207,7 @@ class Session(Pipeline):
         """Starts the handshake."""
         if not self._host.serving:
             self.close("this member is not serving")
-        elif request.session_id and self._member.kv.paused and not self._member.is_leader:
+        elif request.session_id and self._store.is_paused and not self._member.is_leader:
             # The password cannot be checked now, so the session could expire while it waits.
             self.close("this member is replacing its store")
         else:
@@ -214,7 +217,7 @@ class Session(Pipeline):
         """Executes queued requests, unless a resumed session may expire before its login."""
         awaits_login = self._resumes and self.timeout_ms and not self.epoch
         if awaits_login:
-            now, has_ended = self._member.clock(), self.id not in self._member.machine.leases
+            now, has_ended = self._member.clock(), not self._store.has_lease(self.id)
             if has_ended or now >= self._login_deadline or self.is_overdue(now):
                 self.close("the client has not logged in before its session could expire")
         super().process()
@@ -235,7 +238,7 @@ class Session(Pipeline):
             return TreeView(view, self._tree.prefix).ephemerals(self.id)
 
         if self.id:
-            self._member.kv.read(find, done, linearizable=False)
+            self._store.read(find, done, linearizable=False)
 
     def connection_lost(self) -> None:
         """Discards the connection's requests and watches. The session lives until its timeout,
@@ -274,7 +277,7 @@ class Session(Pipeline):
     # ---- the handshake ---------------------------------------------------------------------
 
     async def _handshake(self, request: ConnectRequest) -> None:
-        settings, member, tree = self._host.settings, self._member, self._tree
+        settings, store, tree = self._host.settings, self._store, self._tree
         subject = self.client.certificate_name
         if subject:
             await self._add_identity(Identity("x509", subject))
@@ -285,7 +288,7 @@ class Session(Pipeline):
                 await tree.close_session(request.session_id)
                 self._report_expiry(request)
                 return
-            if record is None and request.session_id in member.machine.leases:
+            if record is None and store.has_lease(request.session_id):
                 # Reporting an expiry would make the client continue on a different tree.
                 reason = (
                     f"lease {request.session_id:x} has no session under {tree.prefix!r}; give all "
@@ -308,17 +311,17 @@ class Session(Pipeline):
                 tree.prefix, self.id, timeout_ms, self._ttl_s(timeout_ms)
             )
         else:
-            await member.restored.wait_for_sessions()
-            if request.last_zxid > member.revision:
-                await member.linearize()
-            self.id, password = member.leases.new_id(), secrets.token_bytes(_PASSWORD_BYTES)
+            await store.wait_for_sessions()
+            if request.last_zxid > store.revision:
+                await store.linearize()
+            self.id, password = store.new_lease_id(), secrets.token_bytes(_PASSWORD_BYTES)
             self._takeover = open_session_payload(
                 tree.prefix, self.id, timeout_ms, self._ttl_s(timeout_ms), _secret(password)
             )
-        if request.last_zxid > member.revision:
+        if request.last_zxid > store.revision:
             reason = (
                 f"the client has seen zxid {request.last_zxid}, but the cluster is at revision "
-                f"{member.revision}; restart the client"
+                f"{store.revision}; restart the client"
             )
             self.close(reason, logging.WARNING)
             return
@@ -331,7 +334,7 @@ class Session(Pipeline):
         # A client can log in only after the handshake, and must not cause writes before that.
         if self._may_hold_session():
             self._take_over(accept)
-        elif member.clock() >= self._login_deadline:
+        elif self._member.clock() >= self._login_deadline:
             self.client.warn(
                 "resuming a session requires a user with permission for the whole prefix; "
                 "check the client's credentials and roles"
@@ -342,9 +345,8 @@ class Session(Pipeline):
 
     def _was_ended_by_restore(self, request: ConnectRequest, record: SessionRecord) -> bool:
         """Returns whether the session's owner resumes it in a restored cluster."""
-        lease = self._member.machine.leases.get(request.session_id)
         is_owner = hmac.compare_digest(record.secret, _secret(request.password))
-        return is_owner and lease is not None and lease.ended
+        return is_owner and self._store.was_ended_by_restore(request.session_id)
 
     def _report_expiry(self, request: ConnectRequest) -> None:
         self.client.send(jute.connect_response(request, 0, 0, bytes(_PASSWORD_BYTES)))
@@ -364,7 +366,7 @@ class Session(Pipeline):
             and self.client.may_write
         )
         leases = [request.session_id] if renews else []
-        with self._member.renewals.keeping_alive(leases, MEMBER):
+        with self._store.keeping_alive(leases, MEMBER):
             return await self._tree.read(find, linearizable=True)
 
     async def _prepare_for_login(self, session_id: int) -> None:
@@ -374,8 +376,8 @@ class Session(Pipeline):
             self._has_ephemerals = bool(paths)
         if not self._may_hold_session():
             began = self._member.clock()
-            times = await self._member.leases.times(session_id, keys=False)
-            self._login_deadline = began + times.ttl - _LOGIN_MARGIN_S
+            ttl_s = await self._store.remaining_ttl_s(session_id)
+            self._login_deadline = began + ttl_s - _LOGIN_MARGIN_S
 
     def _may_hold_session(self) -> bool:
         """Returns whether the client may take over and renew its session. Keeping ephemeral nodes,
@@ -397,11 +399,11 @@ class Session(Pipeline):
                 self._complete(then)
 
         def propose() -> None:
-            self._member.write(CommandKind.ZNODES, self._takeover, done, self.client.principal)
+            self._store.propose(CommandKind.ZNODES, self._takeover, done, self.client.principal)
 
         self._busy = True
         if self._resumes:
-            self._renew(propose)
+            self._spawn(self._renew(propose))
         else:
             propose()
 
@@ -409,24 +411,20 @@ class Session(Pipeline):
 
     def _ttl_s(self, timeout_ms: int) -> int:
         ttl_s = math.ceil(timeout_ms / 1000 + _RENEWAL_DELAY_S)
-        return max(ttl_s, self._member.machine.config.min_lease_ttl_s)
+        return max(ttl_s, self._store.min_lease_ttl_s)
 
     def is_overdue(self, now: float) -> bool:
         """Returns whether the last confirmed renewal is so old that the session may soon expire."""
         return now - self.renewed_at > self.timeout_ms / 1000 * 2 / 3
 
-    def _renew(self, then: Callable[[], None]) -> None:
+    async def _renew(self, then: Callable[[], None]) -> None:
         """Renews the lease without waiting for the server's next tick."""
         began = self._member.clock()
-
-        def done(ttl_s: int | None, error: EtcdError | None) -> None:
-            if not ttl_s:
-                self.close(f"cannot renew the session: {error or 'it has expired'}")
-            elif not self.closed:
-                self.renewed_at, self._login_deadline = max(self.renewed_at, began), math.inf
-                then()
-
-        self._member.leases.keep_alive(self.id, done, permitted=True)
+        if not await self._store.keep_alive_async(self.id, permitted=True):
+            self.close("cannot renew the session: it has expired")
+        elif not self.closed:
+            self.renewed_at, self._login_deadline = max(self.renewed_at, began), math.inf
+            then()
 
     def _continue(self) -> None:
         self._busy = False
@@ -446,8 +444,7 @@ class Session(Pipeline):
             and kind is not CloseSession
         ):
             # The client would conclude from a response that it has another timeout.
-            self._busy = True
-            self._renew(self._continue)
+            self._spawn(self._renew(self._continue))
         elif kind is AddAuth:
             self._spawn(self._add_auth(request))
         elif kind is Sasl:
@@ -461,7 +458,7 @@ class Session(Pipeline):
             self._fail_auth(Code.SESSION_CLOSED_REQUIRE_SASL)
         elif kind is Write or kind is Multi:
             if not (client.may_write and self.epoch):
-                self._spawn(self._deny(self._member.users.state))
+                self._spawn(self._deny(self._access.state))
             else:
                 self._run(self._write())
         elif kind is Ping:
@@ -477,7 +474,7 @@ class Session(Pipeline):
         elif kind is Unsupported:
             self._reject(request.opcode)
         elif not client.may_read:
-            self._spawn(self._deny(self._member.users.state))
+            self._spawn(self._deny(self._access.state))
         elif kind in SCANS:
             self._spawn(self._scan(request))
         else:
@@ -485,7 +482,7 @@ class Session(Pipeline):
 
     async def _deny(self, auth: AuthState) -> None:
         """Denies the oldest request, or leaves it in the queue if `auth` was outdated."""
-        outdated = await self._member.users.is_outdated(auth)
+        outdated = await self._access.is_outdated(auth)
         self._complete(lambda: None if outdated else self._respond(Code.NO_AUTH))
 
     def _is_forbidden(self, request: Request) -> Job[bool]:
@@ -544,7 +541,7 @@ class Session(Pipeline):
                 self.process()
 
         self._busy = True
-        self._member.kv.read(execute, done, linearizable=synced, short=True)
+        self._store.read(execute, done, linearizable=synced, short=True)
 
     def _execute_reads(self, tree: TreeView) -> None:
         queue, clock = self._queue, self._member.clock
@@ -592,7 +589,7 @@ class Session(Pipeline):
 
     def _watch_children(self, path: str, zxid: int) -> None:
         """Sets the watch of a listing at `zxid`, or triggers it if the listing is outdated."""
-        with self._member.machine.peek() as view:
+        with self._store.peek_view() as view:
             node = TreeView(view, self._tree.prefix).get(path)
         if node is None or node.stat.czxid > zxid:
             self.notify(jute.event(EventType.DELETED, path))
@@ -605,7 +602,7 @@ class Session(Pipeline):
         self._busy = True
         writes: list[Request] = []
         total_bytes = count = cost = 0
-        max_bytes = min(MAX_STEP_BYTES, self._member.config.max_request_bytes // 4)
+        max_bytes = min(MAX_STEP_BYTES, self._store.max_request_bytes // 4)
         for _, request, size, _ in list(islice(self._queue, MAX_STEP_REQUESTS)):
             total_bytes += size
             if type(request) is not Write and type(request) is not Multi:
@@ -652,26 +649,24 @@ class Session(Pipeline):
         self._run(self._propose(writes))
 
     def _propose(self, writes: list[Request]) -> Job[None]:
-        member = self._member
+        store = self._store
         operations = [_operations(request) for request in writes]
         payload = yield from encode_writes(
             Writes(
                 self._tree.prefix,
                 self.id,
                 self.epoch,
-                member.wall_ms(),
+                self._member.wall_ms(),
                 self.identities,
                 operations,
             )
         )
-        estimator = WriteEstimator(
-            self._tree.keys, self.identities, member.machine.is_cached, member.kv.peek
-        )
+        estimator = WriteEstimator(self._tree.keys, self.identities, store.is_cached, store.peek)
         estimate = yield from estimator.estimate(operations)
         if not self.closed:
             self._ordering = True
             done = partial(self._applied, writes)
-            member.write(CommandKind.ZNODES, payload, done, self.client.principal, 0, estimate)
+            store.propose(CommandKind.ZNODES, payload, done, self.client.principal, estimate)
 
     def _applied(
         self, writes: list[Request], result: ApplyResult | None, error: EtcdError | None
@@ -711,10 +706,11 @@ class Session(Pipeline):
 
     def _is_full(self, cost: int) -> bool:
         try:
-            return self._member.maintenance.over_quota(cost)
+            self._store.check_quota(cost)
         except EtcdError as error:
             detach(error)
             return True
+        return False
 
     def _respond_to_write(self, code: int, body: bytes, zxid: int) -> None:
         if self.closed:
@@ -743,7 +739,7 @@ class Session(Pipeline):
             return
         self._busy = self.closing = True
         payload = close_session_payload(self._tree.prefix, self.id, self.epoch)
-        self._member.write(CommandKind.ZNODES, payload, done, MEMBER)
+        self._store.propose(CommandKind.ZNODES, payload, done, MEMBER)
 
     # ---- identities ------------------------------------------------------------------------
 
@@ -759,10 +755,7 @@ class Session(Pipeline):
         )
 
     def _is_login(self, entry: Acl) -> bool:
-        return (
-            entry.scheme == "digest"
-            and entry.id.partition(":")[0] in self._member.users.state.users
-        )
+        return entry.scheme == "digest" and entry.id.partition(":")[0] in self._access.state.users
 
     def _has_masked_login(self, operation: Operation) -> bool:
         """Returns whether a client writes back what `visible_acl` has masked, which would lock that

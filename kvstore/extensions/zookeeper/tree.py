@@ -9,19 +9,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final, Protocol
 
-from kvstore.base.tasks import TaskSet, cancel_and_wait
-from kvstore.errors import NO_SPACE, EtcdError, detach
-from kvstore.store.member.member import Member
-from kvstore.store.member.reads.metered_read import read_metered
+from kvstore.api.context import ExtensionContext
+from kvstore.base.tasks import cancel_and_wait
+from kvstore.errors import EtcdError, detach
+from kvstore.store.member.callbacks import awaited
 from kvstore.store.statemachine.auth.principal import MEMBER
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.features import ZOOKEEPER, ZOOKEEPER_SECURITY
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.reads.view import StateView
-from kvstore.store.statemachine.results import Change
+from kvstore.store.statemachine.results import ApplyResult, Change
 from kvstore.store.statemachine.znodes.acls import GATED_SCHEMES
 from kvstore.store.statemachine.znodes.paths import Keys
 from kvstore.store.statemachine.znodes.payloads import (
@@ -75,12 +76,15 @@ class TreeListener(Protocol):
 class Tree:
     """The tree under `prefix`. ACLs do not apply to its methods."""
 
-    def __init__(self, member: Member, prefix: bytes, listener: TreeListener | None = None) -> None:
-        self.member = member
+    def __init__(
+        self, context: ExtensionContext, prefix: bytes, listener: TreeListener | None = None
+    ) -> None:
+        self._member = context.member
+        self._store = context.store
         self.prefix = prefix
         self.keys = Keys(prefix)
         self._listener = listener
-        self._indexer = member.kv.follow_encoded(
+        self._indexer = context.store.follow_encoded(
             "zookeeper watches",
             (self.keys.nodes, self.keys.sessions),
             self._publish,
@@ -90,7 +94,7 @@ class Tree:
             is_quick=self._is_quick,
         )
         self._enabled = asyncio.Event()
-        self._tasks = TaskSet()
+        self._enabling: asyncio.Task[None] | None = None
         self._replay_after = 0.0
         """After a replay, larger commits are published at once for as long as it took, so that a
         series of them cannot starve the sessions."""
@@ -98,17 +102,18 @@ class Tree:
     def start(self, *, with_security: bool = False) -> None:
         """Starts publishing changes, and enables the features in the background."""
         self._indexer.start()
-        self._tasks.add(asyncio.create_task(self._enable(with_security)))
+        enable = partial(self._enable, with_security)
+        self._enabling = self._member.start_task("zookeeper features", enable)
 
     async def stop(self) -> None:
         """Stops the background work."""
         self._indexer.stop()
-        await cancel_and_wait(*self._tasks)
+        await cancel_and_wait(self._enabling)
 
     @property
     def revision(self) -> int:
         """The revision up to which changes have been published."""
-        return self._indexer.revision if self._indexer.is_running else self.member.revision
+        return self._indexer.revision if self._indexer.is_running else self._store.revision
 
     @property
     def behind(self) -> bool:
@@ -118,7 +123,7 @@ class Tree:
     @property
     def enabled(self) -> bool:
         """Whether the cluster has enabled the tree, so that it can be written."""
-        return ZOOKEEPER in self.member.machine.features
+        return self._store.has_feature(ZOOKEEPER)
 
     async def ready(self) -> None:
         """Waits until the tree can be written."""
@@ -127,11 +132,11 @@ class Tree:
     @property
     def security_enabled(self) -> bool:
         """Whether the cluster has enabled the `sasl` and `x509` schemes and super users."""
-        return ZOOKEEPER_SECURITY in self.member.machine.features
+        return self._store.has_feature(ZOOKEEPER_SECURITY)
 
     async def enable_security(self) -> None:
         """Makes `security_enabled` true. Raises EtcdError without a quorum."""
-        await self.member.maintenance.features.demand(ZOOKEEPER_SECURITY)
+        await self._store.enable_feature(ZOOKEEPER_SECURITY)
 
     async def _enable(self, with_security: bool) -> None:
         await self._await_feature(ZOOKEEPER, "ZooKeeper clients")
@@ -141,16 +146,18 @@ class Tree:
             await self._await_feature(ZOOKEEPER_SECURITY, "ZooKeeper's SASL, x509 and super users")
 
     async def _await_feature(self, name: str, clients: str) -> None:
-        warn_at = self.member.clock() + _STARTUP_GRACE_S
-        while name not in self.member.machine.features:
+        warn_at = self._member.clock() + _STARTUP_GRACE_S
+        while not self._store.has_feature(name):
             try:
-                await self.member.maintenance.features.demand(name)
+                await self._store.enable_feature(name)
             except EtcdError as error:
                 detach(error)
-                if self.member.clock() >= warn_at:
-                    warn_at = self.member.clock() + _WARNING_INTERVAL_S
+                if self._member.clock() >= warn_at:
+                    warn_at = self._member.clock() + _WARNING_INTERVAL_S
                     _LOG.warning("cannot serve %s yet: %s", clients, error.message)
-                await asyncio.sleep(_RETRY_S)
+            else:
+                return
+            await asyncio.sleep(_RETRY_S)
 
     # ---- reads and writes ------------------------------------------------------------------
 
@@ -167,7 +174,7 @@ class Tree:
         self, job: Callable[[TreeView], Job[T]], *, linearizable: bool = False, copies: int = 0
     ) -> T:
         """Like `read`, for a long read that yields between slices. A read for a client passes
-        `copies`; see `read_metered`."""
+        `copies`; see `StoreApi.read_async`."""
 
         def guarded(view: StateView) -> Job[tuple[T] | Exception]:
             # Any other exception than EtcdError would stop the member.
@@ -176,11 +183,7 @@ class Tree:
             except Exception as error:
                 return error
 
-        kv = self.member.kv
-        if copies:
-            result = await read_metered(kv, guarded, copies=copies, linearizable=linearizable)
-        else:
-            result = await kv.read_async(guarded, linearizable=linearizable)
+        result = await self._store.read_async(guarded, linearizable=linearizable, copies=copies)
         if isinstance(result, Exception):
             raise result
         return result[0]
@@ -190,28 +193,26 @@ class Tree:
     ) -> Outcome:
         """Applies operations atomically, by default at the current time. Raises EtcdError if the
         cluster cannot replicate them."""
-        member = self.member
         if any(entry.scheme in GATED_SCHEMES for entry in acl_of(operations)):
             await self.enable_security()
-        cost = write_cost(operations)
-        if cost and member.maintenance.over_quota(cost):
-            raise NO_SPACE
-        payload = write_payload(
-            self.prefix, time_ms or member.wall_ms(), session, SUPER, operations
-        )
-        return read_outcome((await member.write_async(CommandKind.ZNODES, payload, MEMBER)).body)
+        self._store.check_quota(write_cost(operations))
+        time_ms = time_ms or self._member.wall_ms()
+        payload = write_payload(self.prefix, time_ms, session, SUPER, operations)
+        return read_outcome((await self._propose(payload)).body)
 
     async def close_session(self, session_id: int) -> None:
         """Ends a session if it is alive, and deletes its ephemeral nodes in one revision."""
-        payload = close_session_payload(self.prefix, session_id)
-        await self.member.write_async(CommandKind.ZNODES, payload, MEMBER)
+        await self._propose(close_session_payload(self.prefix, session_id))
+
+    def _propose(self, payload: bytes) -> Awaitable[ApplyResult]:
+        return awaited(lambda done: self._store.propose(CommandKind.ZNODES, payload, done, MEMBER))
 
     # ---- changes ---------------------------------------------------------------------------
 
     def _is_quick(self, changes: Sequence[Change]) -> bool:
         if len(changes) <= _WATCHED_CHANGES_MAX or self._listener is None:
             return True
-        has_replayed = self.member.clock() < self._replay_after
+        has_replayed = self._member.clock() < self._replay_after
         limit = _WATCHED_CHANGES_AFTER_REPLAY_MAX if has_replayed else _WATCHED_CHANGES_MAX
         watched, _ = select_changes(self.keys, changes, [self._listener.is_watched], limit)
         return len(watched) <= limit
@@ -234,7 +235,7 @@ class Tree:
             listener.nodes_changed(events)
         except Exception:
             # Raises if the store has failed, so that no response is sent without the events.
-            self.member.machine.settle()
+            self._store.raise_if_failed()
             _LOG.exception("cannot deliver changes of the ZooKeeper tree")
 
     def _events_lost(self) -> None:
@@ -242,7 +243,7 @@ class Tree:
             self._listener.events_lost()
 
     def _caught_up(self) -> None:
-        now = self.member.clock()
+        now = self._member.clock()
         self._replay_after = now + (now - self._indexer.behind_since)
         if self._listener is not None:
             self._listener.caught_up()

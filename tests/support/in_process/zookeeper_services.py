@@ -3,5 +3,5 @@
 from kvstore.extensions.zookeeper.import_service import ZooKeeperService
 
 
-def add(api, node):
-    api.parts.add(ZooKeeperService(node, api.interceptors)).register(api.table)
+def add(api, _node):
+    api.context.serve.rpcs(api.parts.add(ZooKeeperService(api.context.store)))

@@ -30,7 +30,7 @@ from tests.support.time_limits import until_async
 from tests.support.zookeeper import frames as zk
 from tests.unit.extensions.consul.acl.test_acl import saved, secured
 from tests.unit.extensions.consul.api import json_of
-from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
+from tests.unit.extensions.zookeeper.sessions import FakeClient, node_of, serving
 from tests.unit.registry.cluster import Observer, lagging
 
 TTL_S = 2
@@ -400,7 +400,7 @@ async def test_an_abandoned_registration_keeps_nothing_alive(tmp_path, is_new):
 @on_loop
 async def test_zookeeper_sessions_survive(tmp_path, position):
     async with serving(tmp_path, "a", "b", "c") as (_, servers):
-        server, leader = servers[position], servers[0].tree.member
+        server, leader = servers[position], node_of(servers[0].tree)
         requests = zk.PING, zk.get_data("/"), zk.sync("/"), zk.set_data("/", b"x")
         clients = [await FakeClient(server).connect(4000) for _ in requests]
         dead = await FakeClient(server).connect(4000)
@@ -414,7 +414,9 @@ async def test_zookeeper_sessions_survive(tmp_path, position):
             else:
                 client.pipeline(requests[number])
 
-        await stall(server.tree.member, leader, [partial(send, n) for n in range(len(requests))], 6)
+        await stall(
+            node_of(server.tree), leader, [partial(send, n) for n in range(len(requests))], 6
+        )
         assert set(leader.machine.leases) >= {each.connected.session for each in clients}
         await until_async(lambda: dead.connected.session not in leader.machine.leases, timeout_s=4)
 
@@ -423,7 +425,7 @@ async def test_zookeeper_sessions_survive(tmp_path, position):
 @on_loop
 async def test_a_zookeeper_session_resumes_on_a_lagging_member(tmp_path, owner):
     async with serving(tmp_path, "a", "b", "c") as (_, (first, second, _)):
-        leader, behind = first.tree.member, second.tree.member
+        leader, behind = node_of(first.tree), node_of(second.tree)
         client = await FakeClient(first).connect(4000)
         await behind.linearize()
         applier = runtime_of(behind).core.applier

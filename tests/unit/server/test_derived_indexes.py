@@ -56,6 +56,7 @@ from kvstore.store.statemachine import CommandKind, write_txn
 from kvstore.store.statemachine.consul.records import SESSIONS, Session
 from kvstore.store.statemachine.znodes import Code, Create, Delete, SetData
 from tests.support.event_loops import SimulatedHost, on_loop
+from tests.support.in_process.apis import context_of
 from tests.support.ports import free_ports
 from tests.support.time_limits import until_async
 from tests.support.zookeeper import frames as zk
@@ -319,7 +320,7 @@ class Writer:
 
     def __init__(self, member: Member) -> None:
         self.member = member
-        self.tree = Tree(member, b"/zookeeper/")
+        self.tree = Tree(context_of(member), b"/zookeeper/")
         (self.closed_port,) = free_ports(1)
 
     async def prepare(self) -> None:

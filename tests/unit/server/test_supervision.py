@@ -26,13 +26,7 @@ pytestmark = pytest.mark.integration
 
 PROCESS = {"run.<locals>.main", "Member.wait_stopped", "Event.wait"}
 """The coroutines with which the process itself waits for the member's end or a signal."""
-NOT_YET_SUPERVISED_IN_EXTENSIONS = {
-    "Reaper.run",
-    "ZooKeeperServer._run",
-    "Bridge._run",
-}
-"""The coroutines whose tasks their components still create themselves."""
-ENDING = {"maintenance/publish", "maintenance/restore"}
+ENDING = {"maintenance/publish", "maintenance/restore", "zookeeper features"}
 """The tasks that are done shortly after the start."""
 
 
@@ -73,14 +67,14 @@ def function_of(coroutine: object) -> object:
     return getattr(coroutine, "cr_code", type(coroutine))
 
 
-async def assert_owns_all_but(member: Member, expected: set[str]) -> None:
+async def assert_owns_all(member: Member) -> None:
     """Waits for the short-lived tasks, such as that of the first backup."""
     try:
         await until_async(
-            lambda: unsupervised(member) == expected and not names(member) & ENDING, timeout_s=3
+            lambda: not unsupervised(member) and not names(member) & ENDING, timeout_s=3
         )
     finally:
-        assert unsupervised(member) ^ expected == set()
+        assert unsupervised(member) == set()
 
 
 async def assert_survives(member: Member, log: Log, task: asyncio.Task[None]) -> None:  # noqa: F811
@@ -123,7 +117,7 @@ def serve(
 
 def test_a_member_with_all_extensions(log: Log, tmp_path: Path) -> None:  # noqa: F811
     async def check(member: Member) -> None:
-        await assert_owns_all_but(member, NOT_YET_SUPERVISED_IN_EXTENSIONS)
+        await assert_owns_all(member)
         assert names(member) >= {"snapshots/periodic", "certificate expiry", "backup schedule"}
         tasks = list(member.supervisor.tasks())
         await asyncio.gather(*(assert_survives(member, log, task) for task in tasks))
@@ -144,7 +138,7 @@ def test_tasks_that_start_with_the_first_records(log: Log, tmp_path: Path) -> No
         await put(member, CONSUL_CATALOG_PREFIX + b"any")
         await put(member, GATEWAY_PREFIX + b"any")
         await until_async(lambda: names(member) >= late)
-        await assert_owns_all_but(member, set())
+        await assert_owns_all(member)
         tasks = [task for task in member.supervisor.tasks() if task.get_name() in late]
         await asyncio.gather(*(assert_survives(member, log, task) for task in tasks))
         # The task that has started Consul's three replaces them if it fails itself.

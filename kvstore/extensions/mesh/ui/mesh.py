@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
+from kvstore.api.context import ExtensionContext
 from kvstore.api.unconverted import Unconverted
 from kvstore.base.timestamps import format_time
 from kvstore.errors import EtcdError, detach
@@ -32,6 +33,7 @@ from kvstore.extensions.ui.schemas import (
     string_up_to,
     with_fields,
 )
+from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.http.response import Response
 from kvstore.model.fields import ServiceName
 from kvstore.pb import gateway_pb2
@@ -88,19 +90,18 @@ class MeshHandlers(HandlerGroup):
         ),
     )
 
-    def __init__(self, context: Unconverted) -> None:
-        super().__init__(context)
-        mesh = context.parts.get(MeshComponents)
+    def __init__(self, context: ExtensionContext, calls: InProcessCalls) -> None:
+        super().__init__(context, calls)
+        mesh = self._member.shared(MeshComponents)
         self._proxies = None if mesh is None else mesh.proxies
-        self._traffic = _Traffic(context.member)
+        self._traffic = _Traffic(Unconverted(context).member)
 
     async def mesh_calls(self, req: ApiRequest) -> Response:
         """GET /mesh/calls"""
-        users = self._member.users
-        users.permit_range(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
+        self._access.permit_read(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
         calls = await self._traffic.read()
-        users.permit_range(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
-        return respond({"revision": self._member.revision, "calls": calls})
+        self._access.permit_read(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
+        return respond({"revision": self._store.revision, "calls": calls})
 
     async def mesh_policies(self, req: ApiRequest) -> Response:
         """GET /mesh/policies"""
@@ -116,10 +117,10 @@ class MeshHandlers(HandlerGroup):
     async def mesh_proxies(self, req: ApiRequest) -> Response:
         """GET /mesh/proxies"""
         proxies, unresponsive = await self._proxies.collect() if self._proxies else ([], [])
-        permissions = self._authenticator.permissions()
+        permissions = self._access.current_permissions()
         return respond(
             {
-                "revision": self._member.revision,
+                "revision": self._store.revision,
                 "proxies": [_proxy(each) for each in proxies if _may_see(permissions, each)],
                 "silent_members": [f"{each:x}" for each in unresponsive],
             }

@@ -8,13 +8,14 @@ both, because the leader may have none. Followers wait first, and then normally 
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 
-from kvstore.base.tasks import cancel_and_wait, wait_event
-from kvstore.errors import EtcdError, detach
+from kvstore.api.context import ExtensionContext
+from kvstore.base.tasks import wait_event
+from kvstore.errors import EtcdError
 from kvstore.extensions.zookeeper.bridge.access import BridgeAccess
 from kvstore.extensions.zookeeper.bridge.nodes import BridgeContext
 from kvstore.extensions.zookeeper.bridge.ownership import Ownership
@@ -22,15 +23,11 @@ from kvstore.extensions.zookeeper.bridge.publisher import Publisher
 from kvstore.extensions.zookeeper.bridge.registrar import Registrar
 from kvstore.extensions.zookeeper.model import DUBBO_PATH
 from kvstore.extensions.zookeeper.tree import Tree
-from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_entries import Delta
 from kvstore.store.member.indexes.key_change import KeyChange
-from kvstore.store.member.member import Member
 from kvstore.store.statemachine.znodes.paths import Keys, parent_of
 
-_LOG = logging.getLogger(__name__)
 _FOLLOWER_DELAY_S: Final = 0.5
-_RETRY_S: Final = 0.5
 _POLL_S: Final = 0.25
 """The interval at which an idle bridge looks for changes to users and namespaces."""
 
@@ -38,38 +35,45 @@ _POLL_S: Final = 0.25
 class Bridge:
     """One member's bridge between the tree and the registry."""
 
-    def __init__(self, member: Member, catalog: Catalog, tree: Tree, services_path: str) -> None:
-        self._access = BridgeAccess(tree.prefix)
-        self._nodes = member.kv.follow(
+    def __init__(self, context: ExtensionContext, tree: Tree, services_path: str) -> None:
+        self._access = context.access
+        self._registry = context.registry
+        self._member = context.member
+        self._permissions = BridgeAccess(tree.prefix)
+        self._nodes = context.store.follow(
             "zookeeper bridge nodes", _prefixes(tree.keys, services_path), self._nodes_changed
         )
-        self._instances = catalog.follow("zookeeper bridge instances", self._instances_changed)
+        self._instances = context.registry.follow(
+            "zookeeper bridge instances", self._instances_changed
+        )
         self._context = BridgeContext(
-            member,
-            catalog,
+            context.store,
+            context.registry,
+            context.member,
             tree,
             services_path,
-            self._current_access,
+            self._current_permissions,
             lambda: self._nodes.revision,
             self._wait_scheduled,
         )
-        registrar = Registrar(self._context)
-        self.ownership = Ownership(self._context, registrar.owns)
+        self._registrar = Registrar(self._context)
+        self.ownership = Ownership(self._context, self._registrar.owns)
         self._publisher = Publisher(self._context, self.ownership)
-        self._reconcilers = (registrar, self._publisher)
+        self._reconcilers = (self._registrar, self._publisher)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Reconciles in the background."""
         self._nodes.start()
         self._instances.start()
-        tasks = [asyncio.create_task(self._run(each)) for each in self._reconcilers]
         try:
-            yield
+            async with self._member.task_scope("zookeeper bridge") as supervisor:
+                supervisor.start("registrar", partial(self._run, self._registrar))
+                supervisor.start("publisher", partial(self._run, self._publisher))
+                yield
         finally:
             self._nodes.stop()
             self._instances.stop()
-            await cancel_and_wait(*tasks)
 
     def _reload(self) -> None:
         for reconciler in self._reconcilers:
@@ -87,45 +91,37 @@ class Bridge:
 
     async def _wait_scheduled(self) -> None:
         await self._nodes.wait_ready()
-        await self._context.catalog.wait_in_sync()
+        await self._registry.wait_in_sync()
         await self._instances.wait_ready()
 
-    def _current_access(self) -> BridgeAccess:
-        if self._access.update(self._context.node.users.state):
+    def _current_permissions(self) -> BridgeAccess:
+        if self._permissions.update(self._access.state):
             self._reload()
-        return self._access
+        return self._permissions
 
     async def _run(self, reconciler: Registrar | Publisher) -> None:
-        context = self._context
-        await context.catalog.wait_ready()
-        logged = ""
+        """After a failure, leaves the work scheduled for the supervisor's next attempt."""
+        await self._registry.wait_ready()
         while True:
             while not reconciler.wakeup.is_set():
                 await wait_event(reconciler.wakeup, _POLL_S)
-                self._current_access()
+                self._current_permissions()
                 self._publisher.check_names()
-            if not context.node.is_leader:
+            if not self._member.is_leader:
                 await asyncio.sleep(_FOLLOWER_DELAY_S)
             reconciler.wakeup.clear()
             try:
-                await context.tree.ready()
+                await self._context.tree.ready()
                 # A lagging member would otherwise redo changes that have since been undone.
-                await context.catalog.catch_up()
+                await self._registry.catch_up()
                 await self._wait_scheduled()
                 await reconciler.reconcile()
-            except EtcdError as error:
-                if error.message != logged:
-                    _LOG.info("cannot synchronize ZooKeeper's nodes with the registry: %s", error)
-                logged = error.message
-                detach(error)
-            except Exception:
-                _LOG.exception("the ZooKeeper registry bridge failed; reloading")
+            except EtcdError:
+                reconciler.wakeup.set()
+                raise
+            except BaseException:
                 reconciler.reload()
-            else:
-                logged = ""
-                continue
-            await asyncio.sleep(_RETRY_S)
-            reconciler.wakeup.set()
+                raise
 
 
 def _prefixes(keys: Keys, services_path: str) -> list[bytes]:

@@ -6,17 +6,16 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, NamedTuple
 
+from kvstore.api.member import MemberApi
+from kvstore.api.registry import RegistryApi
+from kvstore.api.store import StoreApi
 from kvstore.extensions.zookeeper.bridge.access import BridgeAccess
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.model.fields import InstanceName
 from kvstore.pb.rpc_pb2 import DeleteRangeRequest
-from kvstore.registry.catalog import Catalog
 from kvstore.registry.catalog_entries import CatalogEntry
-from kvstore.store.member.member import Member
 from kvstore.store.statemachine.auth.principal import MEMBER
-from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.jobs import Job
-from kvstore.store.statemachine.znodes.paths import Keys
 from kvstore.store.statemachine.znodes.reads import TreeView
 from kvstore.store.statemachine.znodes.types import PUBLISHED_ACL, PUBLISHED_VERSION, Znode
 
@@ -29,11 +28,12 @@ BATCH_BYTES: Final = 256 * 1024
 class BridgeContext(NamedTuple):
     """The dependencies of the bridge."""
 
-    node: Member
-    catalog: Catalog
+    store: StoreApi
+    registry: RegistryApi
+    member: MemberApi
     tree: Tree
     services_path: str
-    access: Callable[[], BridgeAccess]
+    permissions: Callable[[], BridgeAccess]
     """Returns the current permissions. If they have changed, it first schedules a reload."""
     indexed_revision: Callable[[], int]
     """Returns the revision up to which the changed nodes have been scheduled."""
@@ -55,8 +55,8 @@ class BridgeContext(NamedTuple):
         """
         while children := await self.children(path):
             path = children[0]
-        request = DeleteRangeRequest(key=Keys(self.tree.prefix).counters(path))
-        await self.node.write_async(CommandKind.DELETE_RANGE, request.SerializeToString(), MEMBER)
+        request = DeleteRangeRequest(key=self.tree.keys.counters(path))
+        await self.store.write(request, MEMBER)
         return path
 
     async def instance_paths(self) -> list[str]:
@@ -78,7 +78,7 @@ class Reconciler:
 
     def __init__(self, context: BridgeContext) -> None:
         self._context = context
-        self._catalog = context.catalog
+        self._registry = context.registry
         self.wakeup = asyncio.Event()
         self._stale = False
         self._dirty_paths: set[str] = set()

@@ -37,8 +37,8 @@ class Ownership:
 
     def __init__(self, context: BridgeContext, has_node: Callable[[CatalogEntry], bool]) -> None:
         """`has_node` identifies the instances that were registered from nodes."""
-        self._catalog = context.catalog
-        self._access = context.access
+        self._registry = context.registry
+        self._permissions = context.permissions
         self.has_node = has_node
         self._base = context.services_path.rstrip("/") + "/"
 
@@ -48,7 +48,7 @@ class Ownership:
         if not namespace or namespace == DEFAULT_NAMESPACE or name != label_of(name):
             return None
         service = ServiceName(namespace, name)
-        exists = self._catalog.has_namespace(namespace) or self._catalog.service(service)
+        exists = self._registry.has_namespace(namespace) or self._registry.service(service)
         return service if exists else None
 
     def is_reserved(self, path: str) -> bool:
@@ -58,19 +58,19 @@ class Ownership:
         """
         directory, _, id_ = path.removeprefix(self._base).partition("/")
         service = self._service(directory)
-        if not self._access().outsiders(service):
+        if not self._permissions().outsiders(service):
             return False
         if service.namespace != DEFAULT_NAMESPACE:
             return True
         name = InstanceName(*service, id_of(id_))
-        return self._directory(self._catalog.entry(name)) == directory and bool(
-            self._access().denied_writer(name)
+        return self._directory(self._registry.entry(name)) == directory and bool(
+            self._permissions().denied_writer(name)
         )
 
     async def catch_up(self) -> None:
         """Waits until `forbids` reflects every change that was committed before this call."""
-        await self._catalog.wait_ready()
-        await self._catalog.catch_up()
+        await self._registry.wait_ready()
+        await self._registry.catch_up()
 
     def forbids(self, user: str, operations: Iterable[Operation]) -> bool:
         """Returns whether a user's write must be denied. Without a catalog, it fails closed."""
@@ -79,7 +79,7 @@ class Ownership:
             return False
         # A multi can have thousands of operations for one large service.
         directories = cache(self._directories)
-        return not self._catalog.ready or any(
+        return not self._registry.ready or any(
             self._forbids(user, operation, directories) for operation in below
         )
 
@@ -88,7 +88,7 @@ class Ownership:
     ) -> bool:
         directory, _, id_ = operation.path.removeprefix(self._base).partition("/")
         service = self._service(directory)
-        outsiders = self._access().outsiders(service)
+        outsiders = self._permissions().outsiders(service)
         # A published node's ACL does not stop the setData of a super user.
         if not outsiders or not isinstance(operation, Create | Delete | SetAcl | SetData):
             return False
@@ -111,7 +111,8 @@ class Ownership:
         return self.namespaced(directory) or ServiceName(DEFAULT_NAMESPACE, label_of(directory))
 
     def _directories(self, service: ServiceName) -> set[str | None]:
-        return {self._directory(each) for each in self._catalog.entries(service)}
+        found = self._registry.service(service)
+        return set() if found is None else set(map(self._directory, found.entries.values()))
 
     def _directory(self, entry: CatalogEntry | None) -> str | None:
         """Returns the directory in which an instance has its node whenever it is routable.

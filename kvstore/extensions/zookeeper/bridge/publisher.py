@@ -162,12 +162,12 @@ class Publisher(Reconciler):
                 await self._context.wait_scheduled()
 
     def _update_instance(self, name: InstanceName) -> None:
-        entry = self._catalog.entry(name)
+        entry = self._registry.entry(name)
         instance = entry.instance if entry is not None else None
         if instance is not None and not instance.routable:
             instance = None
         is_new = name.namespace != DEFAULT_NAMESPACE and name.of not in self._services
-        if instance and is_new and self._context.access().outsiders(name.of):
+        if instance and is_new and self._context.permissions().outsiders(name.of):
             self._dirty_directories.add(self._base + curator_names(instance)[0])
         healthy = self._services.setdefault(name.of, _HealthyInstances())
         if healthy.replace(name.id, instance):
@@ -194,7 +194,7 @@ class Publisher(Reconciler):
         self._dirty_paths.add(path)
 
     def _is_denied(self, service: ServiceName, healthy: _HealthyInstances) -> bool:
-        user = self._context.access().denied_reader(service)
+        user = self._context.permissions().denied_reader(service)
         if user is not None and not healthy.denial_logged:
             _LOG.warning(
                 "cannot publish service %s to ZooKeeper's clients: user %r can read nodes but not "
@@ -211,7 +211,7 @@ class Publisher(Reconciler):
         nodes = await self._context.get_nodes(["/", *paths, *ancestors])
         # The catalog must be at least as new as the nodes, which another member may have written.
         await self._update_desired()
-        self._context.access()
+        self._context.permissions()
         self.check_names()
         if self._stale:
             self._dirty_paths.update(paths)

@@ -29,6 +29,7 @@ from kvstore.model.registration import after_register
 from kvstore.registry.catalog_entries import CatalogEntry, Delta
 from kvstore.registry.lifecycle import deregistered
 from kvstore.registry.limits import WRITE_BATCH_ITEMS
+from kvstore.store.statemachine.auth.principal import MEMBER
 from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchFailure, BatchItem
 from kvstore.store.statemachine.znodes.types import Znode
 
@@ -86,7 +87,7 @@ class Registrar(Reconciler):
         names = set(self._dirty_names)
         while names:
             for name in take(names):
-                entry = self._catalog.entry(name)
+                entry = self._registry.entry(name)
                 if entry is not None and entry.revision > revision:
                     # Another member may have registered it for a node that is still unknown here.
                     self.wakeup.set()
@@ -155,11 +156,11 @@ class Registrar(Reconciler):
             # Other APIs record the details of an operator's override there.
             kept = before.extra if _FIELD in before.extra else {}
             requested = requested._replace(extra={**kept, **requested.extra})
-        after = after_register(requested, before, self._context.node.wall_ms())
+        after = after_register(requested, before, self._context.member.wall_ms())
         if after is before:
             self._logged.discard(path)
             return None
-        if (user := self._context.access().denied_writer(name)) is not None:
+        if (user := self._context.permissions().denied_writer(name)) is not None:
             self._log_once(
                 path, f"user {user!r} can write nodes but not {key.decode()}; grant that permission"
             )
@@ -181,7 +182,7 @@ class Registrar(Reconciler):
                 batch.append(items.pop())
                 size += len(batch[-1].value)
             self.wakeup.set()
-            result = await self._context.node.kv.write_batch_async(batch)
+            result = await self._context.store.write_batch(batch, MEMBER)
             if any(each.failure == BatchFailure.NO_SPACE for each in result.outcomes):
                 raise NO_SPACE
 

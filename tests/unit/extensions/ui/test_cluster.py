@@ -60,6 +60,8 @@ async def test_every_member_reports_its_statistics(
         assert max(each or 0 for each in found["a"]["latency_ms"]) > 0
         assert found["b"]["requests"]
         assert found["b"]["lag"] < 10
+        supervisor = opened.world.registries["b"].member.supervisor
+        assert "web UI statistics" in [task.get_name() for task in supervisor.tasks()]
         # Latency is measured for the web UI without being added to /metrics.
         collector = opened.apis["a"].collector
         exported = [each.name for each in collector.collect()]

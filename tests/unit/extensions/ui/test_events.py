@@ -8,10 +8,12 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import pytest
 
 from kvstore.extensions.ui import limits
+from kvstore.extensions.ui.service_list import ServiceList
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import Frontends
 from tests.support.ui.site import site
@@ -214,3 +216,23 @@ async def test_stopping_member_closes_its_streams(tmp_path: Path) -> None:
             with pytest.raises(AssertionError, match="has ended"):
                 await stream.next()
         assert (await fetch_error(opened, "GET", "/api/v1/events"))[:2] == (503, "busy")
+
+
+@pytest.mark.patches
+@on_loop
+async def test_failed_broadcast_is_reported_and_clients_resume(tmp_path: Path) -> None:
+    async with site(tmp_path) as opened:
+        async with listening(opened, "?services=*") as stream:
+            await register(opened, "before")
+            last = (await stream.next()).id
+            with patch.object(ServiceList, "changes_since", side_effect=RuntimeError("injected")):
+                await register(opened, "missed")
+                with pytest.raises(AssertionError, match="has ended"):
+                    await stream.next()
+        metrics = opened.world.registries["a"].member.status.metrics.registry
+        failures = "kvstore_background_task_failures_total"
+        assert metrics.get_sample_value(failures, {"task": "web UI events"}) == 1
+        async with listening(opened, "?services=*", last) as stream:
+            assert (await stream.next()).data["services"][0]["service"] == "missed"
+            await register(opened, "after")
+            assert (await stream.next()).data["services"][0]["service"] == "after"

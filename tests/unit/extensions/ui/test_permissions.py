@@ -186,13 +186,10 @@ async def test_cross_origin_and_remote_writes_are_denied(tmp_path: Path, http_wr
     ],
 )
 def test_local_client_detection(peer: Any, is_local: bool) -> None:
-    context = SimpleNamespace(
-        authenticator=SimpleNamespace(enabled=False),
-        http_writes=False,
-    )
+    access = SimpleNamespace(enabled=False, http_writes=False)
     channel, line = SimpleNamespace(peer=peer), RequestLine("PUT", "/")
     request: Any = SimpleNamespace(channel=channel, line=line, headers={"Host": "localhost"})
-    assert WriteAccess(cast("Any", context)).may_change(request) is is_local
+    assert WriteAccess(cast("Any", access)).may_change(request) is is_local
 
 
 @on_loop

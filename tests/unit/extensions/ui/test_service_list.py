@@ -8,11 +8,12 @@ from typing import Any, cast
 
 import pytest
 
+from kvstore.api.registry import RegistryApi
 from kvstore.extensions.ui.service_list import ServiceList
 from kvstore.frontends.http import time_slicing
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import ServiceName
-from kvstore.registry.catalog import Catalog, CatalogEntry, Delta
+from kvstore.registry.catalog import CatalogEntry, Delta
 from kvstore.store.member.users import UserPermissions
 from kvstore.store.statemachine.auth.permissions import KeyRanges
 from tests.support.event_loops import on_loop
@@ -64,7 +65,7 @@ def catalog(monkeypatch: pytest.MonkeyPatch) -> FakeCatalog:
 
 @on_loop
 async def test_canceled_refresh_loses_no_service(catalog: FakeCatalog) -> None:
-    service_list = ServiceList(cast("Catalog", catalog))
+    service_list = ServiceList(cast("RegistryApi", catalog))
     pending = asyncio.ensure_future(service_list.rows())
     for _ in range(3):
         await asyncio.sleep(0)
@@ -77,7 +78,7 @@ async def test_canceled_refresh_loses_no_service(catalog: FakeCatalog) -> None:
 
 @on_loop
 async def test_change_during_refresh_is_reported(catalog: FakeCatalog) -> None:
-    service_list = ServiceList(cast("Catalog", catalog))
+    service_list = ServiceList(cast("RegistryApi", catalog))
     await service_list.rows()
     catalog.revision = 11
     catalog.close_gap(*catalog._existing())
@@ -99,7 +100,7 @@ async def test_change_during_refresh_is_reported(catalog: FakeCatalog) -> None:
 async def test_cursors_sort_like_rows(catalog: FakeCatalog) -> None:
     for name in (ServiceName("shop", "z"), ServiceName("shop-eu", "a"), ServiceName("shop", "a-b")):
         catalog.put(name, "1")
-    service_list = ServiceList(cast("Catalog", catalog))
+    service_list = ServiceList(cast("RegistryApi", catalog))
     cursors = [each.cursor for each in await service_list.rows()]
     assert cursors == sorted(cursors)
     service_list.close()
@@ -109,7 +110,7 @@ async def test_cursors_sort_like_rows(catalog: FakeCatalog) -> None:
 async def test_user_list_follows_changes_and_revocation(catalog: FakeCatalog) -> None:
     prefix = b"/kvstore/services/default/"
     user = UserPermissions(KeyRanges([(prefix, prefix + b"s2")]))
-    service_list = ServiceList(cast("Catalog", catalog))
+    service_list = ServiceList(cast("RegistryApi", catalog))
     assert await service_list.rows(iter((user, UserPermissions())).__next__) == []
     added = ServiceName("default", "a")
     for name in (added, NAMES[1], NAMES[3]):

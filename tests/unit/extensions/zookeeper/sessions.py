@@ -9,6 +9,9 @@ from pathlib import Path
 
 from kvstore.extensions.zookeeper.jute import decode_connect
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
+from kvstore.extensions.zookeeper.tree import Tree
+from kvstore.store.member.member import Member
+from tests.support.in_process.apis import context_of
 from tests.support.time_limits import until_async
 from tests.support.zookeeper import frames as zk
 from tests.support.zookeeper.decoding import decode_request
@@ -86,6 +89,11 @@ class FakeClient:
         return reply
 
 
+def node_of(tree: Tree) -> Member:
+    """Returns the member behind a tree."""
+    return tree._store._member
+
+
 def event_of(reply: zk.Reply) -> tuple[int, str]:
     assert reply.xid == zk.EVENT_XID
     kind, _state = reply.integer(), reply.integer()
@@ -100,7 +108,7 @@ async def serving(
     async with running(directory, *names) as nodes:
         await nodes.leader_of_all()
         members = sorted(nodes.by_name.values(), key=lambda node: not node.is_leader)
-        servers = [ZooKeeperServer(node, PREFIX) for node in members]
+        servers = [ZooKeeperServer(context_of(node), PREFIX) for node in members]
         for server in servers:
             server.start()
         try:

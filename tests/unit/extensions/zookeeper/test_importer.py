@@ -37,6 +37,7 @@ from kvstore.pb import zookeeper_pb2 as pb
 from kvstore.store.statemachine.znodes import Create, CreateMode, SetData, Stat
 from tests.support.event_loops import in_real_time, on_loop
 from tests.support.in_process.apis import build_api
+from tests.unit.extensions.zookeeper.sessions import node_of
 from tests.unit.frontends.grpc.serving import transport
 from tests.unit.registry.cluster import registry_cluster
 
@@ -88,9 +89,10 @@ class Source:
 async def member(directory: Path) -> AsyncIterator[tuple[Tree, str]]:
     async with registry_cluster(directory, "a") as cluster:
         node = cluster.registries["a"].member
-        api, tree = build_api(node), Tree(node, b"/zookeeper/")
+        api = build_api(node)
+        tree = Tree(api.context, b"/zookeeper/")
         api.parts.get(ZooKeeperService).importer = partial(
-            import_nodes, tree, settings=ZooKeeperSettings()
+            import_nodes, api.context.store, tree, settings=ZooKeeperSettings()
         )
         front = transport(api.table)
         (address,) = await front.listen("127.0.0.1:0")
@@ -141,9 +143,9 @@ async def test_tree_is_copied_and_repeating_changes_nothing(tmp_path: Path) -> N
         assert await copy(source, address, dry_run=True, **options) == expected
         assert await tree.read(lambda view: view.get("/q")) is None
         assert await copy(source, address, **options) == expected
-        revision = tree.member.revision
+        revision = node_of(tree).revision
         assert await copy(source, address, **options) == reported
-        assert tree.member.revision == revision
+        assert node_of(tree).revision == revision
         lock, queue = await tree.read(lambda view: (view.export("/lock"), view.export("/q")))
         assert lock and lock.flags == CreateMode.CONTAINER
         assert queue and (queue.data, queue.ctime, queue.mtime, queue.version) == (None, 10, 20, 3)
@@ -223,12 +225,14 @@ async def test_unknown_sasl_user_is_reported(tmp_path: Path) -> None:
     ]
     async with member(tmp_path) as (tree, _):
         settings = ZooKeeperSettings(sasl_passwords={"bob": "secret"})
-        response = await import_nodes(tree, pb.ImportNodesRequest(nodes=nodes), settings)
+        response = await import_nodes(
+            tree._store, tree, pb.ImportNodesRequest(nodes=nodes), settings
+        )
         assert not response.results[0].reason and users[1] in response.results[1].reason
         nodes[1].data = b"new"
         for overwrite in (False, True):
             request = pb.ImportNodesRequest(nodes=nodes, overwrite=overwrite)
-            reason = (await import_nodes(tree, request, settings)).results[1].reason
+            reason = (await import_nodes(tree._store, tree, request, settings)).results[1].reason
             assert reason.startswith("different data; warning") and users[1] in reason
 
 
@@ -261,11 +265,13 @@ async def test_revision_is_raised_before_the_copy(tmp_path: Path) -> None:
     source.zxid = 0x5_0000_1234
     async with member(tmp_path) as (tree, address):
         await copy(source, address, raise_revision=True, dry_run=True)
-        assert tree.member.revision < 100 and "raise-revision" not in tree.member.machine.features
+        assert (
+            node_of(tree).revision < 100 and "raise-revision" not in node_of(tree).machine.features
+        )
         for _ in range(2):
             await copy(source, address, raise_revision=True)
             node = await tree.read(lambda view: view.get("/a"))
-            assert node and node.stat.czxid == tree.member.revision == 0x6_0000_0001
+            assert node and node.stat.czxid == node_of(tree).revision == 0x6_0000_0001
 
 
 @in_real_time("uses grpcio")

@@ -90,8 +90,8 @@ async def secured(directory: Path) -> AsyncIterator[tuple[Member, FakeClient]]:
         await member.service.create_namespace("prod")
         await member.write(Create("/services"))
         await member.member.users.change(AuthChange.ENABLE, b"", None)
-        server = ZooKeeperServer(member.member, PREFIX)
-        bridge = Bridge(member.member, member.catalog, member.tree, "/services")
+        server = ZooKeeperServer(member.context, PREFIX)
+        bridge = Bridge(member.context, member.tree, "/services")
         server.write_policy = bridge.ownership
         server.start()
         try:

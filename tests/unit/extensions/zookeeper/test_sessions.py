@@ -27,10 +27,11 @@ from kvstore.store.statemachine.znodes import (
 )
 from kvstore.store.statemachine.znodes.payloads import encode_writes
 from tests.support.event_loops import on_loop
+from tests.support.in_process.apis import context_of
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.support.zookeeper import frames as zk
-from tests.unit.extensions.zookeeper.sessions import PREFIX, FakeClient, event_of, serving
+from tests.unit.extensions.zookeeper.sessions import PREFIX, FakeClient, event_of, node_of, serving
 from tests.unit.store.member.nodes import forget_logs, slice_finely
 
 
@@ -90,7 +91,7 @@ async def test_a_response_precedes_the_events_of_later_writes_in_its_commit(
 @on_loop
 async def test_a_session_lives_while_its_backlog_is_processed_and_no_longer(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
-        node = server.tree.member
+        node = node_of(server.tree)
         client = await FakeClient(server).connect(4000)
         await client.call(zk.create("/lock", b"", zk.EPHEMERAL))
         write = node.write
@@ -118,7 +119,7 @@ async def test_a_backlog_does_not_keep_a_client_that_stops_reading_alive(tmp_pat
         client = await FakeClient(server).connect(4000)
         client.session.pause_writing()
         client.pipeline(*[zk.PING] * pipeline.MAX_QUEUED_REQUESTS)
-        await until_async(lambda: not server.tree.member.machine.leases, timeout_s=30)
+        await until_async(lambda: not node_of(server.tree).machine.leases, timeout_s=30)
         assert client.closed
 
 
@@ -127,7 +128,7 @@ async def test_pipelined_writes_survive_a_leader_change_without_gaps(tmp_path: P
     async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, follower, _)):
         client = await FakeClient(follower).connect()
         await client.call(zk.create("/a"))
-        nodes.network.isolate(leader.tree.member.member_id)
+        nodes.network.isolate(node_of(leader.tree).member_id)
         for version in range(300):
             client.pipeline(zk.set_data("/a", b"", version))
             if version % 10 == 0:
@@ -141,11 +142,11 @@ async def test_a_session_leaves_a_partitioned_member_in_time(tmp_path: Path) -> 
     async with serving(tmp_path, "a", "b", "c") as (nodes, (leader, first, second)):
         old = await FakeClient(first).connect(4000)
         await old.call(zk.create("/lock", b"", zk.EPHEMERAL))
-        nodes.network.isolate(first.tree.member.member_id)
-        began = first.tree.member.clock()
+        nodes.network.isolate(node_of(first.tree).member_id)
+        began = node_of(first.tree).clock()
         old.pipeline(zk.create("/late"))
         await until_async(lambda: old.closed)
-        assert first.tree.member.clock() - began < 3.5
+        assert node_of(first.tree).clock() - began < 3.5
         assert not old.frames
 
         new = await FakeClient(second).connect(4000, old.connected)
@@ -175,9 +176,9 @@ async def test_expiry_deletes_ephemeral_nodes_in_one_revision(tmp_path: Path) ->
         for path in ("/x", "/y"):
             await owner.call(zk.create(path, b"", zk.EPHEMERAL))
             await watcher.call(zk.get_data(path, watch=True))
-        began = server.tree.member.clock()
+        began = node_of(server.tree).clock()
         x, y = await watcher.receive(2)
-        assert server.tree.member.clock() - began > 3.5
+        assert node_of(server.tree).clock() - began > 3.5
         assert (event_of(x), event_of(y)) == ((zk.DELETED, "/x"), (zk.DELETED, "/y"))
         assert x.zxid == y.zxid
         assert owner.closed
@@ -216,7 +217,7 @@ async def test_ephemeral_nodes_do_not_wait_for_the_cleanup_of_containers(tmp_pat
         with patch.object(tree, "write", Mock(return_value=asyncio.Future())) as endless_cleanup:
             await until_async(lambda: endless_cleanup.called, timeout_s=30)
             revoke = rpc_pb2.LeaseRevokeRequest(ID=owner.connected.session)
-            await tree.member.write_async(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
+            await node_of(tree).write_async(CommandKind.LEASE_REVOKE, revoke.SerializeToString())
             assert event_of((await successor.receive(1))[0]) == (zk.DELETED, "/leader")
 
 
@@ -246,7 +247,7 @@ async def test_a_large_commit_at_the_end_of_a_replay_is_published_once(
         monkeypatch.setattr(write_txn, "CHANGES_MAX", 1)
         slice_finely(monkeypatch)
         paths = ["/a", "/b", "/c"]
-        unwritten, source = paths[1:], tree.member.kv._source
+        unwritten, source = paths[1:], node_of(tree).kv._source
         read, commits = source.read, []
 
         async def commit_then_end(done: Any, *outcome: Any) -> None:
@@ -276,13 +277,13 @@ async def test_steady_writes_do_not_keep_the_tree_behind(
         monkeypatch.setattr("kvstore.extensions.zookeeper.tree._WATCHED_CHANGES_MAX", 2)
         put, puts = rpc_pb2.PutRequest(key=key).SerializeToString(), 0
         committed, applied = Mock(), Mock()
-        runtime_of(tree.member).core.observers.subscribe(committed)
+        runtime_of(node_of(tree)).core.observers.subscribe(committed)
 
         multi = asyncio.create_task(tree.write([Create(f"/{n}") for n in range(20)]))
         while not reader.frames:
             assert committed.call_count < 100
             while puts < applied.call_count + 16:
-                tree.member.write(CommandKind.PUT, put, applied)
+                node_of(tree).write(CommandKind.PUT, put, applied)
                 puts += 1
             if multi.done() and not reader.session.queued:
                 reader.pipeline(zk.get_data("/19"))
@@ -391,7 +392,7 @@ async def test_a_member_with_another_prefix_does_not_report_an_expiry(
 ) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         client = await FakeClient(server).connect()
-        other = ZooKeeperServer(server.tree.member, b"/other/")
+        other = ZooKeeperServer(context_of(node_of(server.tree)), b"/other/")
         other.start()
         moved = await FakeClient(other).connect(resume=client.connected)
         await other.stop()
@@ -406,13 +407,13 @@ async def test_watches_survive_a_snapshot(tmp_path: Path, compacted: bool) -> No
         client = await FakeClient(follower).connect()
         await client.call(zk.create("/a"))
         seen = (await client.call(zk.get_data("/a", watch=True))).zxid
-        nodes.network.isolate(follower.tree.member.member_id)
+        nodes.network.isolate(node_of(follower.tree).member_id)
         await leader.tree.write([Delete("/a")])
         await leader.tree.write([Create("/b")])
         if compacted:
             request = rpc_pb2.CompactionRequest(revision=leader.tree.revision)
-            await leader.tree.member.write_async(CommandKind.COMPACT, request.SerializeToString())
-        await forget_logs(leader.tree.member, other.tree.member)
+            await node_of(leader.tree).write_async(CommandKind.COMPACT, request.SerializeToString())
+        await forget_logs(node_of(leader.tree), node_of(other.tree))
         nodes.network.cuts.clear()
         if compacted:
             await until_async(lambda: client.closed)
@@ -493,7 +494,7 @@ async def test_requests_without_a_login_do_not_extend_a_resumed_connection(tmp_p
         await asyncio.sleep(0.3)
         client.pipeline(zk.PING)
         assert client.closed and not client.frames
-        assert session.session in server.tree.member.machine.leases
+        assert session.session in node_of(server.tree).machine.leases
 
 
 @on_loop
@@ -529,7 +530,7 @@ async def test_resuming_without_permission_does_not_extend_a_lock(
     tmp_path: Path, may_read: bool
 ) -> None:
     async with serving(tmp_path, "a", "b", "c") as (_, servers):
-        node = servers[0].tree.member
+        node = node_of(servers[0].tree)
         client = await FakeClient(servers[0]).connect(4000)
         session = client.connected
         assert (await client.call(zk.create("/lock", b"", zk.EPHEMERAL))).error == 0
@@ -570,7 +571,7 @@ async def test_a_new_leader_restarts_the_time_for_a_login(tmp_path: Path) -> Non
         for delay_s, accepted in ((0, True), (3.8, True), (0.4, False)):
             await asyncio.sleep(delay_s)
             assert (await resume_before_login(leader, session)).closed != accepted
-        await nodes.have_lead(follower.tree.member)
+        await nodes.have_lead(node_of(follower.tree))
         await nodes.leader_of_all()
         assert not (await resume_before_login(leader, session)).closed
 
@@ -624,7 +625,7 @@ async def test_a_late_request_is_answered_only_if_it_renews_the_session(
         client = await FakeClient(follower).connect(10_000)
         await asyncio.sleep(9)
         if partitioned:
-            nodes.network.isolate(follower.tree.member.member_id)
+            nodes.network.isolate(node_of(follower.tree).member_id)
         client.pipeline(zk.PING, zk.get_data("/"))
         await until_async(lambda: client.closed or len(client.frames) == 2, timeout_s=3)
         assert (client.closed, len(client.frames)) == ((True, 0) if partitioned else (False, 2))
@@ -632,7 +633,7 @@ async def test_a_late_request_is_answered_only_if_it_renews_the_session(
             client.frames.clear()
             await asyncio.sleep(9)
             assert (await client.call(zk.create("/lock", b"", zk.EPHEMERAL))).error == 0
-            await until_async(lambda: not follower.tree.member.machine.leases, timeout_s=13)
+            await until_async(lambda: not node_of(follower.tree).machine.leases, timeout_s=13)
 
 
 @on_loop
@@ -640,10 +641,10 @@ async def test_a_late_close_takes_effect_if_the_client_disconnects_at_once(tmp_p
     async with serving(tmp_path, "a", "b", "c") as (_, (_, follower, _)):
         client = await FakeClient(follower).connect(10_000)
         await asyncio.sleep(7.5)
-        assert client.connected.session in follower.tree.member.machine.leases
+        assert client.connected.session in node_of(follower.tree).machine.leases
         client.pipeline(zk.CLOSE)
         client.session.connection_lost()
-        await until_async(lambda: not follower.tree.member.machine.leases, timeout_s=2)
+        await until_async(lambda: not node_of(follower.tree).machine.leases, timeout_s=2)
 
 
 @on_loop

@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
+from kvstore.errors import NO_SPACE
 from kvstore.extensions.zookeeper.bridge.bridge import Bridge
 from kvstore.extensions.zookeeper.bridge.ownership import Ownership
 from kvstore.extensions.zookeeper.tree import Tree
@@ -33,6 +34,7 @@ from kvstore.store.statemachine.znodes import (
     open_session_payload,
 )
 from tests.support.event_loops import on_loop
+from tests.support.in_process.apis import context_of
 from tests.support.time_limits import until_async
 from tests.support.zookeeper.discovery_nodes import DUBBO_APPLICATION, SPRING, curator, dubbo_url
 from tests.unit.frontends.grpc.test_users_on_members import change
@@ -52,11 +54,12 @@ class Member:
             registry.catalog,
             registry.service,
         )
-        self.tree = Tree(self.member, PREFIX)
+        self.context = context_of(self.member, self.service)
+        self.tree = Tree(self.context, PREFIX)
         self._sentinels = 0
 
     def bridge(self) -> Any:
-        return Bridge(self.member, self.catalog, self.tree, "/services").running()
+        return Bridge(self.context, self.tree, "/services").running()
 
     async def write(self, *operations: Operation) -> None:
         assert (await self.tree.write(operations, SESSION)).code == Code.OK
@@ -271,3 +274,15 @@ async def test_names_of_former_services_are_not_checked(tmp_path):
         with patch.object(Ownership, "namespaced", return_value=None) as namespaced:
             await member.settle()
         assert not [call for call in namespaced.call_args_list if call.args[0].startswith("job")]
+
+
+@pytest.mark.parametrize("error", [NO_SPACE, RuntimeError("injected")])
+@pytest.mark.patches
+@on_loop
+async def test_failed_pass_is_repeated_without_another_change(tmp_path, error):
+    async with members(tmp_path, "a") as (member,), member.bridge():
+        await member.settle()
+        with patch.object(member.tree, "write", side_effect=error) as write:
+            await member.register(payment(1))
+            await until_async(lambda: write.called)
+        await member.has_nodes("payment-1")
