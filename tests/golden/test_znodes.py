@@ -12,9 +12,20 @@ from typing import Any
 import pytest
 
 from kvstore.pb.rpc_pb2 import AlarmRequest, AlarmType, LeaseRevokeRequest
-from kvstore.store.statemachine import CommandKind, StateMachine, run, znodes
+from kvstore.store.statemachine import CommandKind, StateMachine, run
 from kvstore.store.statemachine.features import KNOWN, features_payload
-from kvstore.store.statemachine.znodes import Acl, Code, Identity, Operation, Outcome, Stat
+from kvstore.store.statemachine.znodes import types
+from kvstore.store.statemachine.znodes.payloads import move_session_payload, writes_payload
+from kvstore.store.statemachine.znodes.types import (
+    Acl,
+    Code,
+    CreateMode,
+    Identity,
+    Operation,
+    Outcome,
+    Stat,
+    ZnodeError,
+)
 from tests.golden.runner import check
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.znode_kit import PREFIX, TreeBench
@@ -70,14 +81,14 @@ class Script:
         )
 
     def pipeline(self, *operations: Operation) -> Iterator[str]:
-        payload = znodes.writes_payload(PREFIX, 0, 0, (), [[each] for each in operations])
+        payload = writes_payload(PREFIX, 0, 0, (), [[each] for each in operations])
         return self._report(*self._bench.command(payload))
 
     def open(self, session: int) -> Iterator[str]:
         return self._report(self._bench.open(session))
 
     def move(self, session: int, *timeouts: int) -> Iterator[str]:
-        payload = znodes.move_session_payload(PREFIX, session, *timeouts)
+        payload = move_session_payload(PREFIX, session, *timeouts)
         return self._report(*self._bench.command(payload))
 
     def close(self, session: int, epoch: int = 0) -> Iterator[str]:
@@ -111,7 +122,7 @@ class Script:
         with self._bench.tree() as tree:
             try:
                 node = tree.read_acl(path, self._identities)
-            except znodes.ZnodeError as error:
+            except ZnodeError as error:
                 yield error.code.name
                 return
             children, total = run(tree.children(path)), run(tree.count_descendants(path))
@@ -127,6 +138,6 @@ class Script:
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_script(path: Path) -> None:
     script = Script()
-    scope: dict[str, Any] = {**vars(znodes), **znodes.CreateMode.__members__}
+    scope: dict[str, Any] = {**vars(types), **CreateMode.__members__}
     scope |= {name: getattr(script, name) for name in vars(Script)}
     check(path, lambda command: eval(command, scope))

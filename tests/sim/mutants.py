@@ -42,10 +42,11 @@ from kvstore.store.statemachine.leases import expire
 from kvstore.store.statemachine.meta import save_state
 from kvstore.store.statemachine.tables import LEASE_KEYS, Version, lease_id
 from kvstore.store.statemachine.write_txn import PendingState
-from kvstore.store.statemachine.znodes import Code, NodeEvent, OpResult, TreeView
 from kvstore.store.statemachine.znodes import commands as znode_commands
 from kvstore.store.statemachine.znodes import reads as znode_reads
+from kvstore.store.statemachine.znodes.reads import TreeView
 from kvstore.store.statemachine.znodes.transaction import TreeTransaction
+from kvstore.store.statemachine.znodes.types import Code, NodeEvent, OpResult
 from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.store import WriteTxn
 from kvstore.store.storage.wal import log as wal

@@ -23,7 +23,7 @@ from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from kvstore.registry import limits as registry_limits
 from kvstore.store.member.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind
-from kvstore.store.statemachine.znodes import Create, CreateMode, Delete, Reap, SetData
+from kvstore.store.statemachine.znodes.types import Create, CreateMode, Delete, Reap, SetData
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async

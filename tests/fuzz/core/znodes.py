@@ -6,8 +6,18 @@ from collections.abc import Sequence
 
 from kvstore.errors import EtcdError
 from kvstore.pb.kv_pb2 import KeyValue
-from kvstore.store.statemachine import CommandError, StateMachine, run, znodes
-from kvstore.store.statemachine.znodes import (
+from kvstore.store.statemachine import CommandError, StateMachine, run
+from kvstore.store.statemachine.znodes import records
+from kvstore.store.statemachine.znodes.acls import permits
+from kvstore.store.statemachine.znodes.payloads import (
+    close_session_payload,
+    decode_payload,
+    move_session_payload,
+    open_session_payload,
+    write_payload,
+    writes_payload,
+)
+from kvstore.store.statemachine.znodes.types import (
     OPEN_ACL,
     SUPER,
     Acl,
@@ -19,9 +29,7 @@ from kvstore.store.statemachine.znodes import (
     Reap,
     SetAcl,
     SetData,
-    records,
 )
-from kvstore.store.statemachine.znodes.payloads import decode_payload
 from tests.fuzz.registry import Target, stateless
 from tests.support.memory_store import MemoryStore
 from tests.unit.store.statemachine.znode_kit import PREFIX, TreeBench
@@ -68,11 +76,11 @@ def _command_seeds() -> Sequence[bytes]:
     )
     imported = Import("/a", b"", OPEN_ACL, 1, 2, 2**31 - 1, -2, 2**31 - 1, 5, 9)
     return (
-        znodes.writes_payload(PREFIX, 1_700_000_000_000, 1, _IDENTITIES, writes, 2),
-        znodes.write_payload(PREFIX, 0, 0, SUPER, [imported, Create("/a/", flags=2)]),
-        znodes.open_session_payload(PREFIX, -(2**63), 4000, 4, b"secret"),
-        znodes.move_session_payload(PREFIX, 1, 9000, 9),
-        znodes.close_session_payload(PREFIX, 1, 2),
+        writes_payload(PREFIX, 1_700_000_000_000, 1, _IDENTITIES, writes, 2),
+        write_payload(PREFIX, 0, 0, SUPER, [imported, Create("/a/", flags=2)]),
+        open_session_payload(PREFIX, -(2**63), 4000, 4, b"secret"),
+        move_session_payload(PREFIX, 1, 9000, 9),
+        close_session_payload(PREFIX, 1, 2),
     )
 
 
@@ -84,7 +92,7 @@ def _feed_value(data: bytes) -> None:
     node, counters = records.read_node("/a", stored), records.read_counters("/a", stored)
     assert node is not None
     assert records.stat_of(node, counters).num_children >= 0
-    znodes.permits(node.acl, 31, _IDENTITIES)
+    permits(node.acl, 31, _IDENTITIES)
     records.counters_value(counters)
     rewritten = KeyValue(value=records.node_value(node, 4)).SerializeToString()
     again = records.read_node("/a", rewritten)

@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from kvstore.extensions.zookeeper.identities import SaslError, SaslExchange, jaas_users, x509_id
 from kvstore.extensions.zookeeper.jute import JuteError, decode_connect
-from kvstore.store.statemachine.znodes import Acl, ZnodeError
 from kvstore.store.statemachine.znodes.acls import resolved
+from kvstore.store.statemachine.znodes.types import Acl, ZnodeError
 from tests.fuzz.registry import Target, stateless
 from tests.support.certificates import CertificateAuthority
 from tests.support.zookeeper import frames

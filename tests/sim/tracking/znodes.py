@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvstore.store.statemachine import znodes
 from kvstore.store.statemachine.jobs import run
-from kvstore.store.statemachine.znodes import payloads
+from kvstore.store.statemachine.znodes import payloads, types
 from tests.linear.zookeeper_model import Check, Create, Delete, SetAcl, SetData, Tree, Write
 from tests.support.zookeeper.frames import EPHEMERAL
 
@@ -64,14 +63,14 @@ class ZnodeHistory:
         return used
 
 
-def _write(operation: znodes.Operation) -> Write:
-    if isinstance(operation, znodes.Create):
+def _write(operation: types.Operation) -> Write:
+    if isinstance(operation, types.Create):
         return Create(operation.path, operation.data or b"", operation.flags, operation.acl)
-    if isinstance(operation, znodes.SetData):
+    if isinstance(operation, types.SetData):
         return SetData(operation.path, operation.data or b"", operation.version)
-    if isinstance(operation, znodes.SetAcl):
+    if isinstance(operation, types.SetAcl):
         return SetAcl(*operation)
-    if isinstance(operation, znodes.Check):
+    if isinstance(operation, types.Check):
         return Check(*operation)
-    assert isinstance(operation, znodes.Delete), f"no simulated client sends {operation}"
+    assert isinstance(operation, types.Delete), f"no simulated client sends {operation}"
     return Delete(*operation)

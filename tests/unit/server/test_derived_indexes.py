@@ -54,7 +54,7 @@ from kvstore.store.member.indexes import indexer as indexer_module
 from kvstore.store.member.member import Member
 from kvstore.store.statemachine import CommandKind, write_txn
 from kvstore.store.statemachine.consul.records import SESSIONS, Session
-from kvstore.store.statemachine.znodes import Code, Create, Delete, SetData
+from kvstore.store.statemachine.znodes.types import Code, Create, Delete, SetData
 from tests.support.event_loops import SimulatedHost, on_loop
 from tests.support.in_process.apis import context_of
 from tests.support.ports import free_ports

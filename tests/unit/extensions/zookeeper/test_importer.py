@@ -34,7 +34,7 @@ from kvstore.extensions.zookeeper.importer.tree import TreeCopier, TreeOptions
 from kvstore.extensions.zookeeper.importing import import_nodes
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.pb import zookeeper_pb2 as pb
-from kvstore.store.statemachine.znodes import Create, CreateMode, SetData, Stat
+from kvstore.store.statemachine.znodes.types import Create, CreateMode, SetData, Stat
 from tests.support.event_loops import in_real_time, on_loop
 from tests.support.in_process.apis import build_api
 from tests.unit.extensions.zookeeper.sessions import node_of

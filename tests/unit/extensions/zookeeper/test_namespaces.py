@@ -18,7 +18,6 @@ from kvstore.model.instances import Instance
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.member.users import MEMBER, AuthChange, AuthMethod, Principal
 from kvstore.store.statemachine import CommandKind
-from kvstore.store.statemachine.znodes import OPEN_ACL, SUPER, Create, Delete, Reap, SetData
 from kvstore.store.statemachine.znodes.paths import Keys
 from kvstore.store.statemachine.znodes.records import (
     EPHEMERAL,
@@ -27,6 +26,7 @@ from kvstore.store.statemachine.znodes.records import (
     counters_value,
     node_value,
 )
+from kvstore.store.statemachine.znodes.types import OPEN_ACL, SUPER, Create, Delete, Reap, SetData
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.support.zookeeper import frames as zk

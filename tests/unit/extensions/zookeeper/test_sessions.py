@@ -17,15 +17,10 @@ from kvstore.extensions.zookeeper.reaper import SCAN_INTERVAL_S
 from kvstore.extensions.zookeeper.server import ZooKeeperServer
 from kvstore.pb import rpc_pb2
 from kvstore.store.statemachine import CommandKind, Job, write_txn
-from kvstore.store.statemachine.znodes import (
-    Acl,
-    Create,
-    CreateMode,
-    Delete,
-    Keys,
-    TreeView,
-)
+from kvstore.store.statemachine.znodes.paths import Keys
 from kvstore.store.statemachine.znodes.payloads import encode_writes
+from kvstore.store.statemachine.znodes.reads import TreeView
+from kvstore.store.statemachine.znodes.types import Acl, Create, CreateMode, Delete
 from tests.support.event_loops import on_loop
 from tests.support.in_process.apis import context_of
 from tests.support.internals import runtime_of

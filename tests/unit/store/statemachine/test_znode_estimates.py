@@ -4,8 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.store.statemachine import CommandKind, run, znodes
-from kvstore.store.statemachine.znodes import Acl, Check, Create, Identity, SetAcl, SetData
+from kvstore.store.statemachine import CommandKind, run
+from kvstore.store.statemachine.znodes.estimates import WriteEstimator
+from kvstore.store.statemachine.znodes.paths import Keys
+from kvstore.store.statemachine.znodes.payloads import read_outcomes, writes_payload
+from kvstore.store.statemachine.znodes.types import (
+    OPEN_ACL,
+    Acl,
+    Check,
+    Create,
+    Identity,
+    SetAcl,
+    SetData,
+)
 from tests.unit.store.statemachine.znode_kit import PREFIX, TreeBench
 
 IDENTITIES = tuple(Identity("digest", f"user{n}:{'x' * 100}") for n in range(100))
@@ -20,23 +31,21 @@ def estimate_and_apply(bench, writes):
         with bench.machine.view() as view:
             return [view.previous(key, view.revision) for key in keys]
 
-    keys = znodes.Keys(PREFIX)
-    estimator = znodes.WriteEstimator(keys, IDENTITIES, bench.machine.is_cached, peek)
+    keys = Keys(PREFIX)
+    estimator = WriteEstimator(keys, IDENTITIES, bench.machine.is_cached, peek)
     estimate = run(estimator.estimate(writes))
-    result = bench.apply(
-        znodes.writes_payload(PREFIX, 0, 0, IDENTITIES, writes), CommandKind.ZNODES
-    )
-    assert {outcome.code for outcome in znodes.read_outcomes(result.body)} == {0}
+    result = bench.apply(writes_payload(PREFIX, 0, 0, IDENTITIES, writes), CommandKind.ZNODES)
+    assert {outcome.code for outcome in read_outcomes(result.body)} == {0}
     return estimate, sum(len(change.kv) for change in bench.last.changes)
 
 
 @pytest.mark.parametrize(
     "writes",
     [
-        [[SetAcl("/large", znodes.OPEN_ACL)]] * 20,
+        [[SetAcl("/large", OPEN_ACL)]] * 20,
         [[SetData("/protected", b"")] * 20],
         [[Create(f"/{n}", b"", (Acl(31, "auth", ""),))] for n in range(20)],
-        [[SetData("/small", DATA)], *[[SetAcl("/small", znodes.OPEN_ACL)]] * 20],
+        [[SetData("/small", DATA)], *[[SetAcl("/small", OPEN_ACL)]] * 20],
         [[SetAcl("/small", LONG_ACL)], *[[SetData("/small", b"")]] * 20],
     ],
     ids=["stored data", "stored ACL", "identities", "own data", "own ACL"],

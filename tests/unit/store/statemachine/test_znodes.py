@@ -25,24 +25,36 @@ from kvstore.store.statemachine import (
     StateMachine,
     keys_named,
     run,
-    znodes,
 )
 from kvstore.store.statemachine.auth.changes import AuthChange, change_payload
 from kvstore.store.statemachine.reads import key_listing
 from kvstore.store.statemachine.reads.folder_cache import FolderCache
-from kvstore.store.statemachine.znodes import (
+from kvstore.store.statemachine.znodes.acls import resolved
+from kvstore.store.statemachine.znodes.paths import Keys
+from kvstore.store.statemachine.znodes.payloads import (
+    close_session_payload,
+    open_session_payload,
+    write_payload,
+    writes_payload,
+)
+from kvstore.store.statemachine.znodes.reads import TreeView
+from kvstore.store.statemachine.znodes.types import (
     OPEN_ACL,
     READ_ACL,
+    SUPER,
+    Acl,
     Check,
     Code,
     Create,
     Delete,
     EventType,
+    Identity,
+    Import,
     Operation,
     Reap,
     SetAcl,
     SetData,
-    TreeView,
+    Znode,
 )
 from kvstore.store.storage.store import Store
 from tests.support.memory_store import MemoryStore
@@ -56,7 +68,7 @@ def new_bench() -> TreeBench:
     return TreeBench(MemoryStore(StateMachine.TABLES))
 
 
-def walk(tree: TreeView, path: str = "/") -> dict[str, znodes.Znode | None]:
+def walk(tree: TreeView, path: str = "/") -> dict[str, Znode | None]:
     nodes = {path: tree.get(path)}
     for name in run(tree.children(path)):
         nodes |= walk(tree, f"{path.rstrip('/')}/{name}")
@@ -76,14 +88,14 @@ def random_operation(rng: random.Random, paths: list[str]) -> Operation:
 def random_payload(rng: random.Random, paths: list[str], time_ms: int) -> bytes:
     session = rng.randint(1, 3)
     if rng.random() < 0.1:
-        return znodes.open_session_payload(PREFIX, session, 4000, 4, b"")
+        return open_session_payload(PREFIX, session, 4000, 4, b"")
     if rng.random() < 0.04:
-        return znodes.close_session_payload(PREFIX, session)
+        return close_session_payload(PREFIX, session)
     writes = [
         [random_operation(rng, paths) for _ in range(rng.choice((1, 1, 3)))]
         for _ in range(rng.randint(1, 3))
     ]
-    return znodes.writes_payload(PREFIX, time_ms, session, (), writes)
+    return writes_payload(PREFIX, time_ms, session, (), writes)
 
 
 @pytest.mark.parametrize("seed", seeds(1, 2))
@@ -123,9 +135,9 @@ def test_results_do_not_depend_on_cached_nodes(seed: int) -> None:
         payload, path = random_payload(rng, paths, step), rng.choice(paths)
         if step % 2:
             acl = rng.choice((OPEN_ACL, OPEN_ACL + READ_ACL, READ_ACL))
-            imported = znodes.Import(path, b"i", acl, 1, 2, 3, 4, step)
+            imported = Import(path, b"i", acl, 1, 2, 3, 4, step)
             choices = SetAcl(path, acl), SetData(path, b"s"), imported, Check("/missing")
-            payload = znodes.write_payload(PREFIX, step, 0, znodes.SUPER, rng.choices(choices, k=2))
+            payload = write_payload(PREFIX, step, 0, SUPER, rng.choices(choices, k=2))
         restarting.reopen()
         results = [each.apply(payload, CommandKind.ZNODES) for each in (bench, restarting)]
         assert results[0] == results[1]
@@ -183,7 +195,7 @@ def test_warm_member_agrees_with_one_that_restarts(seed: int, tmp_path: Path) ->
         pinned = []
         for step in range(40):
             if ended := sorted({1, 2, 3}.difference(cold.machine.leases)):
-                payload = znodes.open_session_payload(PREFIX, ended[0], 4000, 4, b"")
+                payload = open_session_payload(PREFIX, ended[0], 4000, 4, b"")
                 entry = warm.entry(payload, kind=CommandKind.ZNODES)
             elif rng.random() < 0.2:
                 entry = warm.entry(random_etcd_request(rng, cold))
@@ -225,8 +237,8 @@ def test_invalid_names_are_not_listed() -> None:
 
 def test_acl_changes_weigh_more_in_a_held_batch(store: Store) -> None:
     bench = TreeBench(store)
-    for last, weight in ((znodes.Check("/a"), 1), (znodes.SetAcl("/a", znodes.OPEN_ACL), 65)):
-        payload = znodes.writes_payload(PREFIX, 0, 1, (), [[znodes.SetData("/a", b"")], [last]])
+    for last, weight in ((Check("/a"), 1), (SetAcl("/a", OPEN_ACL), 65)):
+        payload = writes_payload(PREFIX, 0, 1, (), [[SetData("/a", b"")], [last]])
         assert keys_named(bench.entry(payload, kind=CommandKind.ZNODES)) == weight
 
 
@@ -243,23 +255,21 @@ def test_acl_changes_weigh_more_in_a_held_batch(store: Store) -> None:
         ([[SetData("/a", bytes(30_000))]], 1),
         ([[SetData("/a", bytes(30_000))]] * 2, 0),
         ([[SetAcl("/a", OPEN_ACL)] * 17], 17 * 64),
-        ([[Create("/a/b", acl=znodes.READ_ACL * 32)]], 1),
-        ([[Create("/a/b", acl=znodes.READ_ACL * 33)]], 0),
-        ([[SetAcl("/a", znodes.READ_ACL * 33)], *[[Check("/a")]] * 2], 0),
-        ([[Create("/a/b", acl=(znodes.Acl(1, "digest", "a" * 30_000 + ":b"),))]], 0),
+        ([[Create("/a/b", acl=READ_ACL * 32)]], 1),
+        ([[Create("/a/b", acl=READ_ACL * 33)]], 0),
+        ([[SetAcl("/a", READ_ACL * 33)], *[[Check("/a")]] * 2], 0),
+        ([[Create("/a/b", acl=(Acl(1, "digest", "a" * 30_000 + ":b"),))]], 0),
     ],
 )
 def test_an_entry_is_held_if_it_reads_few_nodes(writes: list[list[Operation]], weight: int) -> None:
     bench = new_bench()
-    bench.write(
-        Create("/a"), Create("/long", acl=(*OPEN_ACL, znodes.Acl(1, "digest", "a" * 999 + ":b")))
-    )
-    entry = bench.entry(znodes.writes_payload(PREFIX, 0, 1, (), writes), kind=CommandKind.ZNODES)
+    bench.write(Create("/a"), Create("/long", acl=(*OPEN_ACL, Acl(1, "digest", "a" * 999 + ":b"))))
+    entry = bench.entry(writes_payload(PREFIX, 0, 1, (), writes), kind=CommandKind.ZNODES)
     assert keys_named(entry, is_cached=bench.machine.is_cached) == weight
 
 
 def test_keys_are_correct_after_their_cache_overflows() -> None:
-    keys = znodes.Keys(PREFIX)
+    keys = Keys(PREFIX)
     first = keys.find("/a/é")
     assert keys.find("/a/é") is first
     assert keys.find("/" + "x" * 10**6).parent == "/"
@@ -271,7 +281,7 @@ def test_keys_are_correct_after_their_cache_overflows() -> None:
 
 def test_nodes_share_the_open_acl() -> None:
     """Its checks are skipped by identity, which the compiled build could lose."""
-    assert znodes.resolved((znodes.Acl(31, "world", "anyone"),), ()) is OPEN_ACL
+    assert resolved((Acl(31, "world", "anyone"),), ()) is OPEN_ACL
     bench = new_bench()
     bench.write(Create("/a"))
     with bench.tree() as tree:
@@ -283,8 +293,8 @@ def test_long_entries_are_sliced(store: Store) -> None:
     bench.open(1)
     creates = [Create("/e", flags=3)] * 150
     for payload, revisions in (
-        (znodes.writes_payload(PREFIX, 0, 1, (), [creates, creates]), 2),
-        (znodes.close_session_payload(PREFIX, 1), 1),
+        (writes_payload(PREFIX, 0, 1, (), [creates, creates]), 2),
+        (close_session_payload(PREFIX, 1), 1),
     ):
         entry, final = (
             bench.entry(payload, kind=CommandKind.ZNODES),
@@ -301,13 +311,13 @@ def test_long_entries_are_sliced(store: Store) -> None:
 
 def test_a_small_entry_cannot_store_unlimited_bytes() -> None:
     bench = new_bench()
-    bench.write(Create("/acl", acl=(*OPEN_ACL, znodes.Acl(1, "digest", "u:" + "x" * 10**6))))
+    bench.write(Create("/acl", acl=(*OPEN_ACL, Acl(1, "digest", "u:" + "x" * 10**6))))
     bench.write(Create("/data", bytes(10**6)))
     revision = bench.machine.revision
     assert bench.write(*[SetData("/acl", b"")] * 40).code == Code.BAD_ARGUMENTS
     assert bench.machine.revision == revision
     writes = [[Check("/data"), SetAcl("/data", OPEN_ACL)]] * 40
-    outcomes = bench.command(znodes.writes_payload(PREFIX, 0, 0, (), writes))
+    outcomes = bench.command(writes_payload(PREFIX, 0, 0, (), writes))
     assert [outcome.code for outcome in outcomes] == [Code.OK] * 17
     with bench.tree() as tree:
         node = tree.read("/data", ())
@@ -317,10 +327,10 @@ def test_a_small_entry_cannot_store_unlimited_bytes() -> None:
 @pytest.mark.patches
 def test_a_multi_evaluates_an_acl_once(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = new_bench()
-    bench.write(Create("/a", acl=(znodes.Acl(1, "ip", "10.0.0.1"),)))
+    bench.write(Create("/a", acl=(Acl(1, "ip", "10.0.0.1"),)))
     contains = Mock(return_value=True)
     monkeypatch.setattr("kvstore.store.statemachine.znodes.acls._contains", contains)
-    identities = [znodes.Identity("ip", "10.0.0.1")]
+    identities = [Identity("ip", "10.0.0.1")]
     outcome = bench.write(*[Check("/a")] * 5, SetData("/a", b""), identities=identities)
     assert [result.code for result in outcome.results] == [Code.OK] * 5 + [Code.NO_AUTH]
     assert contains.call_count == 1
@@ -417,8 +427,8 @@ def test_permissions_must_cover_the_whole_prefix() -> None:
         revision = bench.machine.auth.revision
         bench.principal = Principal(AuthMethod.LOGIN, name, revision) if name else None
         payloads = (
-            znodes.open_session_payload(PREFIX, session, 4000, 4, b""),
-            znodes.write_payload(PREFIX, 0, 0, znodes.SUPER, [SetData("/", b"")]),
+            open_session_payload(PREFIX, session, 4000, 4, b""),
+            write_payload(PREFIX, 0, 0, SUPER, [SetData("/", b"")]),
         )
         return [bench.apply(payload, CommandKind.ZNODES).error for payload in payloads]
 
@@ -431,11 +441,11 @@ def test_permissions_must_cover_the_whole_prefix() -> None:
 def test_corruption_alarm_rejects_writes() -> None:
     bench = new_bench()
     bench.apply(rpc_pb2.AlarmRequest(action=1, alarm=rpc_pb2.CORRUPT), CommandKind.ALARM)
-    payload = znodes.write_payload(PREFIX, 0, 0, (), [Create("/a")])
+    payload = write_payload(PREFIX, 0, 0, (), [Create("/a")])
     assert bench.apply(payload, CommandKind.ZNODES).error == CORRUPT
 
 
 @pytest.mark.parametrize("operation", [Delete("/a", 2**31), Create("/\ud800"), Check(None)])  # type: ignore[arg-type]
 def test_payload_that_members_could_not_apply_is_not_built(operation: Operation) -> None:
     with pytest.raises(CommandError):
-        znodes.write_payload(PREFIX, 0, 0, (), [operation])
+        write_payload(PREFIX, 0, 0, (), [operation])

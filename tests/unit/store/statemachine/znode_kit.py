@@ -5,9 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from kvstore.store.statemachine import CommandKind, znodes
+from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.features import KNOWN, ZOOKEEPER, features_payload
-from kvstore.store.statemachine.znodes import Identity, NodeEvent, Operation, Outcome, TreeView
+from kvstore.store.statemachine.znodes.payloads import (
+    close_session_payload,
+    open_session_payload,
+    read_outcomes,
+    write_payload,
+)
+from kvstore.store.statemachine.znodes.reads import TreeView, node_events
+from kvstore.store.statemachine.znodes.types import Identity, NodeEvent, Operation, Outcome
 from kvstore.store.storage.store import Store
 from tests.unit.store.statemachine.kit import Bench
 
@@ -27,13 +34,13 @@ class TreeBench(Bench):
         result = self.apply(payload, CommandKind.ZNODES)
         if result.error is not None:
             raise result.error
-        return znodes.read_outcomes(result.body)
+        return read_outcomes(result.body)
 
     def open(self, session: int) -> Outcome:
-        return self.command(znodes.open_session_payload(PREFIX, session, 4000, 4, b"secret"))[0]
+        return self.command(open_session_payload(PREFIX, session, 4000, 4, b"secret"))[0]
 
     def close(self, session: int, epoch: int = 0) -> Outcome:
-        return self.command(znodes.close_session_payload(PREFIX, session, epoch))[0]
+        return self.command(close_session_payload(PREFIX, session, epoch))[0]
 
     def write(
         self,
@@ -42,7 +49,7 @@ class TreeBench(Bench):
         identities: Sequence[Identity] = (),
         epoch: int = 0,
     ) -> Outcome:
-        payload = znodes.write_payload(PREFIX, self.time_ms, session, identities, operations, epoch)
+        payload = write_payload(PREFIX, self.time_ms, session, identities, operations, epoch)
         return self.command(payload)[0]
 
     @contextmanager
@@ -53,4 +60,4 @@ class TreeBench(Bench):
     def events(self) -> list[NodeEvent]:
         """Returns the node events of the last batch."""
         assert self.last is not None
-        return [event for each in self.last.changes for event in znodes.node_events(PREFIX, each)]
+        return [event for each in self.last.changes for event in node_events(PREFIX, each)]

@@ -21,7 +21,8 @@ from kvstore.registry.authorization import PRINCIPAL
 from kvstore.registry.registry import Registry
 from kvstore.store.member.users import MEMBER, AuthChange
 from kvstore.store.statemachine.command import CommandKind
-from kvstore.store.statemachine.znodes import (
+from kvstore.store.statemachine.znodes.payloads import open_session_payload
+from kvstore.store.statemachine.znodes.types import (
     PUBLISHED_ACL,
     SUPER,
     Acl,
@@ -31,7 +32,6 @@ from kvstore.store.statemachine.znodes import (
     Delete,
     Operation,
     SetData,
-    open_session_payload,
 )
 from tests.support.event_loops import on_loop
 from tests.support.in_process.apis import context_of

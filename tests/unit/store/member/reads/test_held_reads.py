@@ -20,9 +20,11 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.store.member.limits import UNPINNED_READS
 from kvstore.store.member.reads.read_jobs import Read, ReadJobs
-from kvstore.store.statemachine import CommandKind, znodes
+from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.features import KNOWN, ZOOKEEPER, features_payload
 from kvstore.store.statemachine.limits import SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
+from kvstore.store.statemachine.znodes.payloads import read_outcome, write_payload, writes_payload
+from kvstore.store.statemachine.znodes.types import Acl, Create, SetData
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.unit.store.member.cluster import Cluster
@@ -84,11 +86,11 @@ def test_znode_writes_are_sliced_until_deleted_keys_are_indexed(
     machine = leader.core.machine
 
     def create_is_held(path: str) -> bool:
-        operation = znodes.Create(path, b"", (znodes.Acl(31, "world", "anyone"),), 0)
-        payload = znodes.write_payload(b"/zookeeper/", 0, 0, (), [operation])
+        operation = Create(path, b"", (Acl(31, "world", "anyone"),), 0)
+        payload = write_payload(b"/zookeeper/", 0, 0, (), [operation])
         outcome = cluster.command(leader, CommandKind.ZNODES, payload)
         cluster.settle()
-        assert not znodes.read_outcome(outcome.value.body).code
+        assert not read_outcome(outcome.value.body).code
         return machine.holds
 
     features = features_payload({ZOOKEEPER: KNOWN[ZOOKEEPER]}, list(machine.members))
@@ -112,13 +114,13 @@ def test_pipelined_znode_writes_of_several_sessions_are_held() -> None:
     cluster.settle()
     while machine.index_deleted_keys():
         pass
-    create = znodes.write_payload(b"/zookeeper/", 0, 0, (), [znodes.Create("/a")])
+    create = write_payload(b"/zookeeper/", 0, 0, (), [Create("/a")])
     cluster.command(leader, CommandKind.ZNODES, create)
     cluster.settle()
     cluster.tick(2)
     before = machine.revision
     assert not machine.holds
-    payload = znodes.writes_payload(b"/zookeeper/", 0, 0, (), [[znodes.SetData("/a", b"")]] * 16)
+    payload = writes_payload(b"/zookeeper/", 0, 0, (), [[SetData("/a", b"")]] * 16)
     for _ in range(9):
         cluster.command(leader, CommandKind.ZNODES, payload)
     cluster.settle()
