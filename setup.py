@@ -77,7 +77,8 @@ COMPILED = {
     "kvstore/registry/watch": "events feeds feed_memory",
     "kvstore/extensions/mesh/quotas": "ledger local_allowance",
     "kvstore/extensions/mesh/ext_authz": "account authorizer response",
-    "kvstore/extensions/zookeeper": "connection jute pipeline reads session watches",
+    "kvstore/extensions/zookeeper": "connection jute listener pipeline reads server session tree "
+    "watches",
 }
 """The modules on the hot paths, by directory: puts, reads, watch events, keep-alives,
 registrations, heartbeats, lookups, xDS updates, gateway authorization checks and ZooKeeper writes.

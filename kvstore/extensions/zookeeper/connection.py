@@ -331,15 +331,24 @@ class Connection(asyncio.Protocol):
         """Queues a frame. The frames of one event loop iteration are written together."""
         if self._closed:
             return
+        if not self._output:
+            self._listener.flush_soon(self)
+        self._append(data)
+        if self._output_bytes >= _FLUSH_BYTES:
+            self.flush()
+
+    def send_now(self, data: bytes) -> None:
+        """Writes a frame, after the queued ones."""
+        if not self._closed:
+            self._append(data)
+            self.flush()
+
+    def _append(self, data: bytes) -> None:
         if self._sampled_xid and data.startswith(self._sampled_xid, 4):
             self._sampled_xid = b""
             self._metrics.observe(monotonic() - self._sampled_at)
-        if not self._output:
-            self._listener.flush_soon(self)
         self._output.append(data)
         self._output_bytes += len(data)
-        if self._output_bytes >= _FLUSH_BYTES:
-            self.flush()
 
     def flush(self) -> None:
         """Writes the queued frames."""

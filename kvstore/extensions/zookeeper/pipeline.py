@@ -25,6 +25,7 @@ MAX_QUEUED_BYTES: Final = 2 * 1024 * 1024
 """At either limit, the member stops reading from the connection."""
 MAX_UNREAD_EVENT_BYTES: Final = 16 * 1024 * 1024
 _DENIALS: Final = frozenset((Code.NO_AUTH, Code.SESSION_CLOSED_REQUIRE_SASL))
+_SESSION_ENDS: Final = frozenset((Code.SESSION_EXPIRED, Code.SESSION_MOVED))
 
 
 class Client(Protocol):
@@ -66,6 +67,9 @@ class Client(Protocol):
 
     def send(self, data: bytes) -> None: ...
 
+    def send_now(self, data: bytes) -> None:
+        """Like `send` and `flush`, but leaves no work for the event loop."""
+
     def flush(self) -> None:
         """Sends what is buffered now, instead of after this event loop iteration."""
 
@@ -103,8 +107,9 @@ class Pipeline(ABC):
         """Whether the step is preparing responses that later changes do not affect."""
         self._held_events: deque[tuple[int, bytes]] = deque()
         self._held_bytes = 0
-        self._held_responses: deque[tuple[int, Callable[[], None]]] = deque()
-        """The zxid of each unsent response of the step, and the function that sends it."""
+        self._held_responses: deque[tuple[int, int, bytes]] = deque()
+        """The zxid, error code and body of each unsent response of the step. A zxid of 0 stands
+        for the revision at which the response is sent."""
         self._processing = False
         self._reading_paused = False
         self._writing_paused = False
@@ -217,9 +222,17 @@ class Pipeline(ABC):
         while self._held_events and not self._scanning:
             zxid, frame = self._held_events.popleft()
             self._held_bytes -= len(frame)
-            while responses and responses[0][0] < zxid:
-                responses.popleft()[1]()
+            while responses and 0 < responses[0][0] < zxid:
+                self._send_held_response()
             self.notify(frame)
+
+    def _send_held_response(self) -> None:
+        zxid, code, body = self._held_responses.popleft()
+        if self.closed:
+            return
+        self._dequeue(jute.response(self._queue[0][0], zxid or self._tree.revision, code, body))
+        if code and code in _SESSION_ENDS:
+            self.close("the session has expired or moved")
 
     def notify(self, frame: bytes) -> None:
         """Sends a watch event immediately."""
@@ -240,12 +253,15 @@ class Pipeline(ABC):
         """Responds to the oldest request, by default with the current revision as its zxid."""
         if self.closed:
             return
-        xid, request, _, _ = self._queue[0]
         if zxid is None:
             zxid = self._tree.revision
-        if code in _DENIALS and (audit := self.client.audit) is not None:
-            audit(request, code, zxid, (), 0)
-        self._dequeue(jute.response(xid, zxid, code, body))
+        self._audit_denial(code, zxid)
+        self._dequeue(jute.response(self._queue[0][0], zxid, code, body))
+
+    def _audit_denial(self, code: int, zxid: int) -> None:
+        """Records the oldest request if `code` denies it."""
+        if code in _DENIALS and not self.closed and (audit := self.client.audit) is not None:
+            audit(self._queue[0][1], code, zxid, (), 0)
 
     def _dequeue(self, response: bytes | None) -> None:
         """Removes the oldest request, logs it if it was slow, and sends its response."""
@@ -253,10 +269,12 @@ class Pipeline(ABC):
         self.queued_bytes -= size
         if (took_s := monotonic() - received_at) > self.client.slow_s:
             self.client.log_slow(request, took_s, size, None if response is None else len(response))
-        if response is not None:
+        if response is None:
+            return
+        if self._is_alone:
+            self.client.send_now(response)
+        else:
             self.client.send(response)
-            if self._is_alone:
-                self.client.flush()
 
     def _complete(self, finish: Callable[[], None]) -> None:
         """Ends the current step. `finish` sends its responses."""
@@ -264,9 +282,7 @@ class Pipeline(ABC):
         self.process()
 
     def _complete_in_order(
-        self,
-        responses: Sequence[tuple[int, Callable[[], None]]],
-        then: Callable[[], None] | None = None,
+        self, responses: list[tuple[int, int, bytes]], then: Callable[[], None] | None = None
     ) -> None:
         """Ends a step that set `_ordering`. Each response follows the events up to its zxid, and
         precedes the later ones."""
@@ -275,7 +291,7 @@ class Pipeline(ABC):
             self._ordering = False
             self._release_events()
             while self._held_responses:
-                self._held_responses.popleft()[1]()
+                self._send_held_response()
             if then is not None:
                 then()
 

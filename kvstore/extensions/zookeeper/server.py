@@ -105,11 +105,11 @@ class ZooKeeperServer:
         """Delivers events to the sessions that watch them."""
         if not self.watches.count:
             return
-        triggered = [
-            (event, watchers)
-            for event in events
-            if (watchers := self.watches.trigger(event.type, event.path))
-        ]
+        triggered: list[tuple[NodeEvent, list[Session]]] = []
+        for event in events:
+            watchers = self.watches.trigger(event.type, event.path)
+            if watchers:
+                triggered.append((event, watchers))
         if not triggered:
             return
         with self._store.peek_view() as view:
@@ -125,6 +125,7 @@ class ZooKeeperServer:
                         permitted[session] = permits(acl, Perm.READ, session.identities)
                     if permitted[session] and session.client.may_read:
                         session.deliver(event.zxid, frame)
+        _, watchers = triggered[0]
         if len(triggered) == len(watchers) == 1:
             # There is nothing to batch, and the next holder of a lock waits for this event.
             watchers[0].client.flush()
@@ -192,7 +193,11 @@ class ZooKeeperServer:
         return True
 
     def _renewed(
-        self, sessions: list[Session], sent_at: float, ttls: list[int] | None, _: EtcdError | None
+        self,
+        sessions: list[Session],
+        sent_at: float,
+        ttls: Sequence[int] | None,
+        _error: EtcdError | None,
     ) -> None:
         if ttls is None:
             return  # The next tick retries.

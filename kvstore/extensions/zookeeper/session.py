@@ -21,7 +21,6 @@ import hmac
 import logging
 import math
 import secrets
-import sys
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import islice
@@ -80,7 +79,7 @@ from kvstore.store.statemachine.znodes.estimates import WriteEstimator
 from kvstore.store.statemachine.znodes.paths import parent_of
 from kvstore.store.statemachine.znodes.payloads import (
     Writes,
-    acl_of,
+    acl_schemes,
     close_session_payload,
     decode_outcomes,
     encode_writes,
@@ -193,6 +192,7 @@ class Session(Pipeline):
         self._member = context.member
         self._store = context.store
         self._access = context.access
+        self._step_bytes = min(MAX_STEP_BYTES, context.store.max_request_bytes // 4)
         self._resumes = False
         self._has_ephemerals = False
         """Whether a session that is resumed without write permission has ephemeral nodes."""
@@ -585,7 +585,8 @@ class Session(Pipeline):
             if type(request) is GetChildren and request.watch and not (code or self.closed):
                 self._watch_children(request.path, zxid)
 
-        self._complete_in_order([(zxid, partial(self._respond, code, body, zxid))], set_watch)
+        self._audit_denial(code, zxid)
+        self._complete_in_order([(zxid, code, body)], set_watch)
 
     def _watch_children(self, path: str, zxid: int) -> None:
         """Sets the watch of a listing at `zxid`, or triggers it if the listing is outdated."""
@@ -601,14 +602,14 @@ class Session(Pipeline):
     def _write(self) -> Job[None]:
         self._busy = True
         writes: list[Request] = []
+        batch: list[Sequence[Operation]] = []
         total_bytes = count = cost = 0
-        max_bytes = min(MAX_STEP_BYTES, self._store.max_request_bytes // 4)
         for _, request, size, _ in list(islice(self._queue, MAX_STEP_REQUESTS)):
             total_bytes += size
             if type(request) is not Write and type(request) is not Multi:
                 break
             # Only the last write of an entry is stored in slices.
-            if writes and (total_bytes > max_bytes or count >= MAX_STEP_REQUESTS):
+            if writes and (total_bytes > self._step_bytes or count >= MAX_STEP_REQUESTS):
                 break
             if self.client.principal and (yield from self._is_forbidden(request)):
                 if writes:
@@ -629,28 +630,29 @@ class Session(Pipeline):
                 return
             cost += own_cost
             writes.append(request)
-        if not self._tree.security_enabled:
-            operations = [each for write in writes for each in _operations(write)]
-            schemes = {entry.scheme for entry in acl_of(operations)}
-            if self.client.certificate_name or not schemes.isdisjoint(GATED_SCHEMES):
-                is_gated = not schemes.isdisjoint(("auth", *GATED_SCHEMES))
-                self._spawn(self._negotiate(writes, operations, is_gated))
-                return
-        yield from self._propose(writes)
+            batch.append(operations)
+        schemes = acl_schemes(batch)
+        may_be_gated = bool(self.client.certificate_name) or not schemes.isdisjoint(GATED_SCHEMES)
+        if may_be_gated and not self._tree.security_enabled:
+            is_gated = not schemes.isdisjoint(("auth", *GATED_SCHEMES))
+            self._spawn(self._negotiate(writes, batch, is_gated))
+        else:
+            yield from self._propose(writes, batch)
 
     async def _negotiate(
-        self, writes: list[Request], operations: Sequence[Operation], is_gated: bool
+        self, writes: list[Request], batch: list[Sequence[Operation]], is_gated: bool
     ) -> None:
         """Enables the `sasl` and `x509` schemes before writes that need them."""
         if not is_gated:
+            operations = [operation for each in batch for operation in each]
             is_gated = await self._tree.scan(partial(_has_x509_acl, operations))
         if is_gated:
             await self._tree.enable_security()
-        self._run(self._propose(writes))
+        self._run(self._propose(writes, batch))
 
-    def _propose(self, writes: list[Request]) -> Job[None]:
+    def _propose(self, writes: list[Request], batch: list[Sequence[Operation]]) -> Job[None]:
+        """`batch` has the operations of each write."""
         store = self._store
-        operations = [_operations(request) for request in writes]
         payload = yield from encode_writes(
             Writes(
                 self._tree.prefix,
@@ -658,11 +660,11 @@ class Session(Pipeline):
                 self.epoch,
                 self._member.wall_ms(),
                 self.identities,
-                operations,
+                batch,
             )
         )
         estimator = WriteEstimator(self._tree.keys, self.identities, store.is_cached, store.peek)
-        estimate = yield from estimator.estimate(operations)
+        estimate = yield from estimator.estimate(batch)
         if not self.closed:
             self._ordering = True
             done = partial(self._applied, writes)
@@ -686,15 +688,14 @@ class Session(Pipeline):
         outcomes = (yield from decode_outcomes(result)) if isinstance(result, bytes) else result
         # Writes without an outcome were not executed, and stay in the queue.
         self._audit(writes[: len(outcomes)], outcomes)
-        responses: list[tuple[int, Callable[[], None]]] = []
+        responses: list[tuple[int, int, bytes]] = []
         for request, (code, results, zxid) in zip(writes, outcomes, strict=False):
             if type(request) is Multi and (results or not code):
                 body = yield from jute.multi_body(request.opcodes, results)
                 code = 0
             else:
                 body = b"" if code else jute.write_body(request.opcode, results[0])
-            respond = partial(self._respond_to_write, code, body, zxid)
-            responses.append((zxid or sys.maxsize, respond))
+            responses.append((zxid, code, body))
         self._complete_in_order(responses)
 
     def _audit(self, writes: Sequence[Request], outcomes: Sequence[Outcome]) -> None:
@@ -711,13 +712,6 @@ class Session(Pipeline):
             detach(error)
             return True
         return False
-
-    def _respond_to_write(self, code: int, body: bytes, zxid: int) -> None:
-        if self.closed:
-            return
-        self._dequeue(jute.response(self._queue[0][0], zxid or self._tree.revision, code, body))
-        if code and code in (Code.SESSION_EXPIRED, Code.SESSION_MOVED):
-            self.close("the session has expired or moved")
 
     def _close_session(self) -> None:
         def finish(code: int = 0) -> None:

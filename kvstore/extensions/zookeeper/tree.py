@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from kvstore.api.context import ExtensionContext
 from kvstore.base.tasks import cancel_and_wait
@@ -24,9 +24,9 @@ from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.reads.view import StateView
 from kvstore.store.statemachine.results import ApplyResult, Change
 from kvstore.store.statemachine.znodes.acls import GATED_SCHEMES
-from kvstore.store.statemachine.znodes.paths import Keys
+from kvstore.store.statemachine.znodes.paths import shared_keys
 from kvstore.store.statemachine.znodes.payloads import (
-    acl_of,
+    acl_schemes,
     close_session_payload,
     read_outcome,
     write_cost,
@@ -73,6 +73,19 @@ class TreeListener(Protocol):
         """Called when the tree is no longer `behind`."""
 
 
+def _at_once(reader: Callable[[TreeView], Any], tree: TreeView) -> Job[Any]:
+    yield from ()
+    return reader(tree)
+
+
+def _guarded(job: Callable[[TreeView], Job[Any]], prefix: bytes, view: StateView) -> Job[Any]:
+    """Returns a job's result or its exception, which could otherwise stop the member."""
+    try:
+        return (yield from job(TreeView(view, prefix)))
+    except Exception as error:
+        return error
+
+
 class Tree:
     """The tree under `prefix`. ACLs do not apply to its methods."""
 
@@ -82,7 +95,7 @@ class Tree:
         self._member = context.member
         self._store = context.store
         self.prefix = prefix
-        self.keys = Keys(prefix)
+        self.keys = shared_keys(prefix)
         self._listener = listener
         self._indexer = context.store.follow_encoded(
             "zookeeper watches",
@@ -163,37 +176,27 @@ class Tree:
 
     async def read[T](self, reader: Callable[[TreeView], T], *, linearizable: bool = False) -> T:
         """Calls `reader` on one state of the tree, without yielding to the event loop."""
-
-        def job(tree: TreeView) -> Job[T]:
-            yield from ()
-            return reader(tree)
-
-        return await self.scan(job, linearizable=linearizable)
+        result: T = await self.scan(partial(_at_once, reader), linearizable=linearizable)
+        return result
 
     async def scan[T](
         self, job: Callable[[TreeView], Job[T]], *, linearizable: bool = False, copies: int = 0
     ) -> T:
         """Like `read`, for a long read that yields between slices. A read for a client passes
         `copies`; see `StoreApi.read_async`."""
-
-        def guarded(view: StateView) -> Job[tuple[T] | Exception]:
-            # Any other exception than EtcdError would stop the member.
-            try:
-                return ((yield from job(TreeView(view, self.prefix))),)
-            except Exception as error:
-                return error
-
-        result = await self._store.read_async(guarded, linearizable=linearizable, copies=copies)
-        if isinstance(result, Exception):
-            raise result
-        return result[0]
+        guarded = partial(_guarded, job, self.prefix)
+        outcome = await self._store.read_async(guarded, linearizable=linearizable, copies=copies)
+        if isinstance(outcome, Exception):
+            raise outcome
+        result: T = outcome
+        return result
 
     async def write(
         self, operations: Sequence[Operation], session: int = 0, time_ms: int = 0
     ) -> Outcome:
         """Applies operations atomically, by default at the current time. Raises EtcdError if the
         cluster cannot replicate them."""
-        if any(entry.scheme in GATED_SCHEMES for entry in acl_of(operations)):
+        if not acl_schemes([operations]).isdisjoint(GATED_SCHEMES):
             await self.enable_security()
         self._store.check_quota(write_cost(operations))
         time_ms = time_ms or self._member.wall_ms()
@@ -214,20 +217,20 @@ class Tree:
             return True
         has_replayed = self._member.clock() < self._replay_after
         limit = _WATCHED_CHANGES_AFTER_REPLAY_MAX if has_replayed else _WATCHED_CHANGES_MAX
-        watched, _ = select_changes(self.keys, changes, [self._listener.is_watched], limit)
+        watched, _ = select_changes(self.keys, changes, self._listener.is_watched, limit)
         return len(watched) <= limit
 
     def _publish(self, changes: Sequence[Change]) -> None:
         prefix, listener = self.prefix, self._listener
         if listener is None:
             return
-        filters: list[Callable[[str], bool]] = [listener.is_watched]
-        watched, of_sessions = select_changes(self.keys, changes, filters, len(changes))
+        watched, of_sessions = select_changes(self.keys, changes, listener.is_watched, len(changes))
         for change in of_sessions:
             if session_id := changed_session(prefix, change):
                 ended = bool(ended_session(prefix, change))
                 listener.session_changed(session_id, change.revision, ended)
-        if events := [event for change in watched for event in node_events(prefix, change)]:
+        if watched:
+            events = [event for change in watched for event in node_events(prefix, change)]
             self._notify(listener, events)
 
     def _notify(self, listener: TreeListener, events: Sequence[NodeEvent]) -> None:

@@ -103,7 +103,7 @@ class _Client:
     slow_s = float("inf")
 
     def __init__(self, connection: Connection) -> None:
-        self.send = self.close = connection.to_client
+        self.send = self.send_now = self.close = connection.to_client
 
     def flush(self) -> None:
         """Nothing is buffered."""

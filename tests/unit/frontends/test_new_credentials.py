@@ -32,7 +32,7 @@ from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.support.zookeeper import frames as zk
 from tests.unit.extensions.eureka.eureka import record
-from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
+from tests.unit.extensions.zookeeper.sessions import FakeClient, node_of, serving
 from tests.unit.frontends.grpc.test_users_on_members import change
 
 KV = "/etcdserverpb.KV/"
@@ -280,7 +280,7 @@ async def test_a_denied_upload_is_never_stored_in_part(tmp_path: Path, chunked: 
 @on_loop
 async def test_zookeeper(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as (nodes, servers):
-        leader, follower = await nodes.leader(), servers[1]._member
+        leader, follower = await nodes.leader(), node_of(servers[1].tree)
         await change(leader, AuthChange.USER_ADD, name="root")
         await change(leader, AuthChange.USER_GRANT_ROLE, user="root", role="root")
         await leader.users.change(AuthChange.ENABLE, b"", None)

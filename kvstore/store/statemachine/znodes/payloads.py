@@ -7,7 +7,7 @@ arguments...].
 from __future__ import annotations
 
 import reprlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, cast
 
@@ -95,6 +95,8 @@ _OPERATIONS: Final[_Table] = (
     (Reap, list("s")),
     (Import, list("sdAqqiiiiqq")),
 )
+_ACL_FIELDS: Final = list("iss")
+_IDENTITY_FIELDS: Final = list("ss")
 _SLICE_ITEMS: Final = 1024
 """The operations, ACL entries or results that are converted per slice."""
 _SLICE_BYTES: Final = 20 * 1024
@@ -283,9 +285,15 @@ def _decode(payload: bytes) -> Job[Request]:
     return cast("Request", request)
 
 
-def acl_of(operations: Iterable[Operation]) -> list[Acl]:
-    """Returns the ACL entries that the operations set."""
-    return [entry for each in operations for entry in _acl(each)]
+def acl_schemes(writes: Sequence[Sequence[Operation]]) -> set[str]:
+    """Returns the schemes of the ACLs that the writes set, ignoring `OPEN_ACL`."""
+    schemes: set[str] = set()
+    for operations in writes:
+        for operation in operations:
+            if (acl := _acl(operation)) is not OPEN_ACL:
+                for entry in acl:
+                    schemes.add(entry.scheme)
+    return schemes
 
 
 def _acl(operation: Any) -> tuple[Acl, ...]:
@@ -328,9 +336,9 @@ def _field(letter: str, value: Any) -> object:
     elif letter == "A":
         if value == OPEN_ACL and type(value[0][0]) is int:
             return OPEN_ACL
-        return tuple([_fields(Acl, list("iss"), _array(entry)) for entry in value])
+        return tuple([_fields(Acl, _ACL_FIELDS, _array(entry)) for entry in value])
     elif letter == "I":
-        return [_fields(Identity, list("ss"), _array(entry)) for entry in value]
+        return [_fields(Identity, _IDENTITY_FIELDS, _array(entry)) for entry in value]
     elif letter == "O":
         return [[_tagged(_OPERATIONS, each) for each in _array(write)] for write in _array(value)]
     else:

@@ -29,6 +29,7 @@ from kvstore.store.statemachine.znodes.records import (
     Counters,
     NodeRecord,
     is_due,
+    new_tuple,
     read_counters,
     read_node,
     read_session,
@@ -53,22 +54,20 @@ _SLICE_NAMES: Final = 2048
 
 
 def select_changes(
-    keys: Keys, changes: Sequence[Change], filters: list[Callable[[str], bool]], limit: int
+    keys: Keys, changes: Sequence[Change], is_watched: Callable[[str], bool], limit: int
 ) -> tuple[list[Change], list[Change]]:
-    """Returns the changes of nodes whose path passes a filter, and those of sessions. Stops once
-    there are more than `limit` of the former."""
+    """Returns the changes of watched nodes, and those of sessions. Stops once there
+    are more than `limit` of the former."""
     of_nodes: list[Change] = []
     of_sessions: list[Change] = []
     for change in changes:
         key = change.key
         if key.startswith(keys.nodes):
             path = key[key.find(b"/", len(keys.nodes)) :].decode("utf-8", "replace")
-            for matches in filters:
-                if matches(path):
-                    of_nodes.append(change)
+            if is_watched(path):
+                of_nodes.append(change)
+                if len(of_nodes) > limit:
                     break
-            if len(of_nodes) > limit:
-                break
         elif key.startswith(keys.sessions):
             of_sessions.append(change)
     return of_nodes, of_sessions
@@ -79,19 +78,23 @@ def node_events(prefix: bytes, change: Change) -> list[NodeEvent]:
     path = shared_keys(prefix).path_of(change.key)
     if path is None:
         return []
-    zxid = change.revision
-    events = [NodeEvent(EventType.DATA_CHANGED, path, zxid)]
     if path not in BUILT_IN and (change.created or change.kind == DELETE):
-        kind = EventType.CREATED if change.created else EventType.DELETED
-        events = [
-            NodeEvent(kind, path, zxid),
-            NodeEvent(EventType.CHILDREN_CHANGED, parent_of(path), zxid),
+        return [
+            _event(EventType.CREATED if change.created else EventType.DELETED, path, change),
+            _event(EventType.CHILDREN_CHANGED, parent_of(path), change),
         ]
-    elif change.kind == PUT and (node := read_node(path, change.kv)) and node.mzxid != zxid:
-        return []  # Only the ACL has changed.
-    for event in events:
-        event.sub = change.sub
-    return events
+    event = _event(EventType.DATA_CHANGED, path, change)
+    if change.kind == PUT and (node := read_node(path, change.kv)) is not None:
+        if node.mzxid != change.revision:
+            return []  # Only the ACL has changed.
+        event.acl = node.acl
+    return [event]
+
+
+def _event(kind: EventType, path: str, change: Change) -> NodeEvent:
+    event: NodeEvent = new_tuple(NodeEvent, (kind, path, change.revision))
+    event.sub = change.sub
+    return event
 
 
 def changed_session(prefix: bytes, change: Change) -> int:
@@ -171,6 +174,8 @@ class TreeView:
 
         If the event is compacted, that is the node's last ACL, or an open one if none is retained.
         """
+        if event.acl is not None:
+            return event.acl
         view, path, zxid = self._view, event.path, event.zxid
         key = self._keys.node(path)
         version = view.last_version(key, zxid, event.sub)

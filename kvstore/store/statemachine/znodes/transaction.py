@@ -214,12 +214,12 @@ class TreeTransaction:
             node.version = PUBLISHED_VERSION
         node.kind = kind
         node.owner = self._session_id if kind == EPHEMERAL else max(ttl_ms, 0)
+        if kind == EPHEMERAL and not self._owner_key:
+            self._owner_key = self._keys.owner(self._session_id)
+            self._owned_prefix = self._keys.owned_by(self._session_id)
         self._add(path, node, parent, 1)
         if kind == EPHEMERAL and not self._owner_marked:
             self._owner_marked = True
-            if not self._owner_key:
-                self._owner_key = self._keys.owner(self._session_id)
-                self._owned_prefix = self._keys.owned_by(self._session_id)
             if self._pending.newest(self._owner_key) is None:
                 self._writes.append((self._owner_key, b"", None))
         return self._result(path, node, path)

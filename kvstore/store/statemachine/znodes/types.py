@@ -241,3 +241,5 @@ class NodeEvent(_EventFields):
 
     sub: int | None = None
     """Its position in the revision, which matters if a multi creates a node again."""
+    acl: tuple[Acl, ...] | None = None
+    """The node's ACL at that position, if it has been decoded already."""

@@ -12,11 +12,8 @@ from kvstore.store.statemachine import MemberRecord
 
 def test_alarm_names_its_member_if_known() -> None:
     raised = [(0, rpc_pb2.CORRUPT), (7, rpc_pb2.NOSPACE), (10, rpc_pb2.NOSPACE)]
-    node: Any = SimpleNamespace(
-        machine=SimpleNamespace(members={7: MemberRecord(7, "n1")}),
-        status=SimpleNamespace(alarms=lambda: raised),
-    )
-    assert [(each["member"], each["alarm"]) for each in alarms(node)] == [
+    member: Any = SimpleNamespace(members={7: MemberRecord(7, "n1")}, alarms=lambda: raised)
+    assert [(each["member"], each["alarm"]) for each in alarms(member)] == [
         ("unknown member", "CORRUPT"),
         ("n1", "NOSPACE"),
         ("a", "NOSPACE"),

@@ -49,6 +49,9 @@ class FakeClient:
         assert not self.closed
         self.frames.append(data[4:])
 
+    def send_now(self, data: bytes) -> None:
+        self.send(data)
+
     def flush(self) -> None:
         """Nothing is buffered."""
 

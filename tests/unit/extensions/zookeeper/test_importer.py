@@ -274,6 +274,7 @@ async def test_revision_is_raised_before_the_copy(tmp_path: Path) -> None:
             assert node and node.stat.czxid == node_of(tree).revision == 0x6_0000_0001
 
 
+@pytest.mark.patches
 @in_real_time("uses grpcio")
 async def test_concurrent_write_is_not_overwritten(tmp_path: Path) -> None:
     source = Source({"/": b"", "/a": b"", "/a/b": b"source", "/other": b""}, "/a/b")

@@ -272,6 +272,7 @@ async def test_a_multi_examines_the_instances_of_a_service_once(tmp_path: Path) 
         await member.register(web("default", extra={"imported_from": "zookeeper"}))
         await member.settle()
         request = zk.multi([zk.delete(f"/services/web{'-' * n}/{n}") for n in range(50)])
-        with patch.object(member.catalog, "entries", wraps=member.catalog.entries) as entries:
+        registry = member.context.registry
+        with patch.object(registry, "service", wraps=registry.service) as service:
             assert not (await client.call(request)).error
-        assert entries.call_count == 1
+        assert service.call_count == 1

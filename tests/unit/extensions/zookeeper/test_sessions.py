@@ -20,7 +20,15 @@ from kvstore.store.statemachine import CommandKind, Job, write_txn
 from kvstore.store.statemachine.znodes.paths import Keys
 from kvstore.store.statemachine.znodes.payloads import encode_writes
 from kvstore.store.statemachine.znodes.reads import TreeView
-from kvstore.store.statemachine.znodes.types import Acl, Create, CreateMode, Delete
+from kvstore.store.statemachine.znodes.types import (
+    OPEN_ACL,
+    Acl,
+    Create,
+    CreateMode,
+    Delete,
+    SetAcl,
+    SetData,
+)
 from tests.support.event_loops import on_loop
 from tests.support.in_process.apis import context_of
 from tests.support.internals import runtime_of
@@ -653,6 +661,12 @@ async def test_recursive_watches_respect_acls_and_can_be_removed(tmp_path: Path)
         await server.tree.write([Delete("/a/secret"), Create("/a/b")])
         events = [event_of(each) for each in await client.receive(2)]
         assert events == [(zk.CREATED, "/a"), (zk.CREATED, "/a/b")]
+        await server.tree.write([SetAcl("/a", (Acl(31, "ip", "10.0.0.1"),))])
+        await server.tree.write([SetData("/a", b"hidden")])
+        await server.tree.write([SetAcl("/a", OPEN_ACL)])
+        assert not client.frames
+        await server.tree.write([SetData("/a", b"visible")])
+        assert event_of((await client.receive(1))[0]) == (zk.DATA_CHANGED, "/a")
         remove = struct.pack(">ii1si", 18, 1, b"/", 5)
         assert [(await client.call(remove)).error for _ in range(2)] == [0, -121]
         await server.tree.write([Delete("/a/b")])
@@ -663,10 +677,10 @@ async def test_recursive_watches_respect_acls_and_can_be_removed(tmp_path: Path)
 async def test_only_the_response_to_a_single_request_is_flushed_at_once(tmp_path: Path) -> None:
     async with serving(tmp_path, "a") as (_, (server,)):
         client = await FakeClient(server).connect()
-        with patch.object(client, "flush", return_value=None) as flush:
+        with patch.object(client, "send_now", wraps=client.send_now) as send_now:
             await client.call(zk.create("/a"))
             await client.call(zk.get_data("/a"))
-            assert flush.call_count == 2
+            assert send_now.call_count == 2
             client.pipeline(zk.set_data("/a", b""), zk.get_data("/a"))
             await client.receive(2)
-            assert flush.call_count == 2
+            assert send_now.call_count == 2
