@@ -22,7 +22,7 @@ from tests.support.in_process.apis import build_api
 from tests.support.in_process.frontends import http_frontends
 from tests.support.internals import runtime_of
 from tests.unit.extensions.mesh.services.test_identity import write_keys
-from tests.unit.extensions.zookeeper.sessions import FakeClient, serving
+from tests.unit.extensions.zookeeper.sessions import FakeClient, node_of, serving
 from tests.unit.frontends.grpc.test_users_on_members import change
 from tests.unit.frontends.test_new_credentials import LAG_S, Cluster
 
@@ -88,7 +88,7 @@ async def test_consul_catalog(tmp_path: Path, path: str) -> None:
 @on_loop
 async def test_zookeeper_sessions(tmp_path: Path) -> None:
     async with serving(tmp_path, "a", "b", "c") as (nodes, servers):
-        leader, follower = await nodes.leader(), servers[1]._member
+        leader, follower = await nodes.leader(), node_of(servers[1].tree)
         await change(leader, AuthChange.USER_ADD, name="root")
         await change(leader, AuthChange.USER_GRANT_ROLE, user="root", role="root")
         await follower.linearize()
