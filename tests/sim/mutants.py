@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Any
 from unittest.mock import patch
 
+from kvstore.api.store import StoreApi
 from kvstore.base.network.listeners import ReservedFiles
-from kvstore.extensions.zookeeper import server as zookeeper_server
 from kvstore.extensions.zookeeper import session as zookeeper
 from kvstore.extensions.zookeeper import watches as zookeeper_watches
 from kvstore.frontends.dns.responder import Responder
@@ -29,7 +29,6 @@ from kvstore.store.member.data import log_repair
 from kvstore.store.member.data.disk_monitor import DiskMonitor
 from kvstore.store.member.data.member_files import MemberFiles
 from kvstore.store.member.key_values import KeyValues
-from kvstore.store.member.leases.calls import LeaseCalls, Renewal
 from kvstore.store.member.leases.stalls import StallHistory
 from kvstore.store.member.membership.join_checker import JoinChecker
 from kvstore.store.member.membership.propagation import MembershipPropagation
@@ -43,10 +42,11 @@ from kvstore.store.statemachine.leases import expire
 from kvstore.store.statemachine.meta import save_state
 from kvstore.store.statemachine.tables import LEASE_KEYS, Version, lease_id
 from kvstore.store.statemachine.write_txn import PendingState
-from kvstore.store.statemachine.znodes import Code, NodeEvent, OpResult, TreeView
 from kvstore.store.statemachine.znodes import commands as znode_commands
 from kvstore.store.statemachine.znodes import reads as znode_reads
+from kvstore.store.statemachine.znodes.reads import TreeView
 from kvstore.store.statemachine.znodes.transaction import TreeTransaction
+from kvstore.store.statemachine.znodes.types import Code, NodeEvent, OpResult
 from kvstore.store.storage.errors import DiskError
 from kvstore.store.storage.store import WriteTxn
 from kvstore.store.storage.wal import log as wal
@@ -524,21 +524,10 @@ def _moves_do_not_fence() -> Patches:
 
 @_mutant("M48", "ZooKeeper requests do not renew their session", "zookeeper")
 def _requests_do_not_renew() -> Patches:
-    renew_leases = LeaseCalls.renew
+    def renew(_self: StoreApi, lease_ids: Sequence[int], done: Callable[..., None]) -> None:
+        done([1] * len(lease_ids), None)
 
-    class SessionRenewal(Renewal):
-        pass
-
-    def renew(self: LeaseCalls, renewal: Renewal, done: Callable[..., None]) -> None:
-        if isinstance(renewal, SessionRenewal):
-            done([1] * len(renewal.lease_ids), None)
-        else:
-            renew_leases(self, renewal, done)
-
-    return [
-        patch.object(LeaseCalls, "renew", renew),
-        patch.object(zookeeper_server, "Renewal", SessionRenewal),
-    ]
+    return [patch.object(StoreApi, "keep_many_alive", renew)]
 
 
 @_mutant("M49", "every stall of a slow leader extends a lease, not only the longest", "throttled")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
+from kvstore.api.context import ExtensionContext
 from kvstore.api.store import StoreApi
 from kvstore.base.timestamps import format_time
 from kvstore.errors import EtcdError, detach
@@ -32,6 +33,7 @@ from kvstore.extensions.ui.schemas import (
     string_up_to,
     with_fields,
 )
+from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.http.response import Response
 from kvstore.model.fields import ServiceName
 from kvstore.pb import gateway_pb2
@@ -84,11 +86,9 @@ class MeshHandlers(HandlerGroup):
         ),
     )
 
-    def __init__(self, context: Any) -> None:
-        super().__init__(context)
-        self._store = context.new.store
-        self._access = context.new.access
-        self._proxies = context.new.member.shared(ProxyCollector)
+    def __init__(self, context: ExtensionContext, calls: InProcessCalls) -> None:
+        super().__init__(context, calls)
+        self._proxies = self._member.shared(ProxyCollector)
         self._traffic = _Traffic(self._store)
 
     async def mesh_calls(self, req: ApiRequest) -> Response:

@@ -18,7 +18,6 @@ from kvstore.model.instances import Instance
 from kvstore.pb.rpc_pb2 import PutRequest
 from kvstore.store.member.users import MEMBER, AuthChange, AuthMethod, Principal
 from kvstore.store.statemachine import CommandKind
-from kvstore.store.statemachine.znodes import OPEN_ACL, SUPER, Create, Delete, Reap, SetData
 from kvstore.store.statemachine.znodes.paths import Keys
 from kvstore.store.statemachine.znodes.records import (
     EPHEMERAL,
@@ -27,6 +26,7 @@ from kvstore.store.statemachine.znodes.records import (
     counters_value,
     node_value,
 )
+from kvstore.store.statemachine.znodes.types import OPEN_ACL, SUPER, Create, Delete, Reap, SetData
 from tests.support.event_loops import on_loop
 from tests.support.time_limits import until_async
 from tests.support.zookeeper import frames as zk
@@ -90,8 +90,8 @@ async def secured(directory: Path) -> AsyncIterator[tuple[Member, FakeClient]]:
         await member.service.create_namespace("prod")
         await member.write(Create("/services"))
         await member.member.users.change(AuthChange.ENABLE, b"", None)
-        server = ZooKeeperServer(member.member, PREFIX)
-        bridge = Bridge(member.member, member.catalog, member.tree, "/services")
+        server = ZooKeeperServer(member.context, PREFIX)
+        bridge = Bridge(member.context, member.tree, "/services")
         server.write_policy = bridge.ownership
         server.start()
         try:
@@ -272,6 +272,7 @@ async def test_a_multi_examines_the_instances_of_a_service_once(tmp_path: Path) 
         await member.register(web("default", extra={"imported_from": "zookeeper"}))
         await member.settle()
         request = zk.multi([zk.delete(f"/services/web{'-' * n}/{n}") for n in range(50)])
-        with patch.object(member.catalog, "entries", wraps=member.catalog.entries) as entries:
+        registry = member.context.registry
+        with patch.object(registry, "service", wraps=registry.service) as service:
             assert not (await client.call(request)).error
-        assert entries.call_count == 1
+        assert service.call_count == 1
