@@ -67,10 +67,6 @@ class AccessApi:
         """Calls `callback` when `state` is replaced, before any client sees a later change."""
         self._authenticator.subscribers.append(callback)
 
-    def unsubscribe(self, callback: Callable[[], None]) -> None:
-        """Undoes `subscribe`."""
-        self._authenticator.subscribers.remove(callback)
-
     @property
     def staleness_error(self) -> EtcdError | None:
         """The error for all credentials while this member is too far out of date to know whether
@@ -171,10 +167,6 @@ class AccessApi:
     def require_user(self, principal: Principal | None) -> None:
         """Raises if authentication is enabled and a client is anonymous or has logged out."""
         self._api.interceptors.require_user(principal)
-
-    def require_valid_user(self, principal: Principal | None) -> Awaitable[None]:
-        """Like `require_user`, but also raises for an outdated JWT or an unknown user."""
-        return self._api.interceptors.require_valid_user(principal)
 
     # ---- secrets ---------------------------------------------------------------------------
 

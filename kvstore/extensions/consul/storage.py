@@ -80,9 +80,8 @@ async def read_values(
     return revision, [stored_value(each.kvs[0]) if each.kvs else None for each in found]
 
 
-async def keep_note(ui_context: Any, current: KeyValue, txn: TxnRequest) -> None:
+async def keep_note(context: ExtensionContext, current: KeyValue, txn: TxnRequest) -> None:
     """Adds a key's note to an edit of its value, because a note applies to only one revision."""
-    context: ExtensionContext = ui_context.new
     name = current.key.removeprefix(kv_prefix(context))
     if name == current.key or not (current.version and txn.success[0].HasField("request_put")):
         return

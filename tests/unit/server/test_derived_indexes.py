@@ -22,7 +22,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from kvstore.base.tasks import in_background
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.extensions.consul.catalog.nodes import ConsulNode, NodeCheck, ttl_key
 from kvstore.extensions.consul.checks.definitions import CheckDefinition
 from kvstore.extensions.consul.model.prepared_queries import QUERIES
@@ -36,7 +36,6 @@ from kvstore.extensions.mesh.quotas.records import (
     encode_plan,
     make_plan,
 )
-from kvstore.extensions.mesh.services.mesh import MeshComponents
 from kvstore.extensions.mesh.services.policy_watch import MeshPolicyWatch
 from kvstore.extensions.mesh.xds.service import DiscoveryService
 from kvstore.extensions.zookeeper.tree import Tree
@@ -54,8 +53,9 @@ from kvstore.store.member.indexes import indexer as indexer_module
 from kvstore.store.member.member import Member
 from kvstore.store.statemachine import CommandKind, write_txn
 from kvstore.store.statemachine.consul.records import SESSIONS, Session
-from kvstore.store.statemachine.znodes import Code, Create, Delete, SetData
+from kvstore.store.statemachine.znodes.types import Code, Create, Delete, SetData
 from tests.support.event_loops import SimulatedHost, on_loop
+from tests.support.in_process.apis import context_of
 from tests.support.ports import free_ports
 from tests.support.time_limits import until_async
 from tests.support.zookeeper import frames as zk
@@ -113,8 +113,9 @@ class WatchClient:
 
     async def resume(self) -> dict[Any, bytes]:
         """Reconnects for a moment."""
-        async with in_background(self.follow, "resumed watch"):
-            await asyncio.sleep(0.1)
+        following = asyncio.create_task(self.follow())
+        await asyncio.sleep(0.1)
+        await cancel_and_wait(following)
         return self.instances
 
 
@@ -205,12 +206,12 @@ class Server:
         await self.resumed_watch.resume()
         self.zookeeper = ZooKeeperClient(self.index("zookeeper watches")._listener)
         await self.zookeeper.children()
-        await stack.enter_async_context(in_background(self.watch.follow, "watch"))
-        await stack.enter_async_context(in_background(self.follow_call_policy, "call policy"))
+        for follow in (self.watch.follow, self.follow_call_policy):
+            stack.push_async_callback(cancel_and_wait, asyncio.create_task(follow()))
 
     async def follow_call_policy(self) -> None:
-        config = self.process._api.parts.get(MeshComponents).config
-        policies = MeshPolicyWatch(self.process.member.users, self.index("catalog"), config)
+        discovery = self.collector(DiscoveryService)
+        policies = MeshPolicyWatch(discovery._access, discovery._registry, discovery._config)
         request = mesh_pb2.FollowRequest(service="payment")
         async for message in policies.watch(request, SimpleNamespace(principal=None)):
             self.call_policy = message
@@ -319,7 +320,7 @@ class Writer:
 
     def __init__(self, member: Member) -> None:
         self.member = member
-        self.tree = Tree(member, b"/zookeeper/")
+        self.tree = Tree(context_of(member), b"/zookeeper/")
         (self.closed_port,) = free_ports(1)
 
     async def prepare(self) -> None:

@@ -9,9 +9,11 @@ from pathlib import Path
 import pytest
 
 from kvstore.base.metrics import Metrics
+from kvstore.base.network.origins import OriginPolicy
 from kvstore.extensions.mesh.quotas.names import GATEWAY_PREFIX
 from kvstore.model.checks.spec import Check, TcpProbe
 from kvstore.model.names import CONSUL_CATALOG_PREFIX
+from kvstore.server.http import serving_probes
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.member import Member
 from tests.support.ports import free_ports
@@ -26,13 +28,7 @@ pytestmark = pytest.mark.integration
 
 PROCESS = {"run.<locals>.main", "Member.wait_stopped", "Event.wait"}
 """The coroutines with which the process itself waits for the member's end or a signal."""
-NOT_YET_SUPERVISED_IN_EXTENSIONS = {
-    "Reaper.run",
-    "ZooKeeperServer._run",
-    "Bridge._run",
-}
-"""The coroutines whose tasks their components still create themselves."""
-ENDING = {"maintenance/publish", "maintenance/restore"}
+ENDING = {"maintenance/publish", "maintenance/restore", "zookeeper features"}
 """The tasks that are done shortly after the start."""
 
 
@@ -73,14 +69,14 @@ def function_of(coroutine: object) -> object:
     return getattr(coroutine, "cr_code", type(coroutine))
 
 
-async def assert_owns_all_but(member: Member, expected: set[str]) -> None:
+async def assert_owns_all(member: Member) -> None:
     """Waits for the short-lived tasks, such as that of the first backup."""
     try:
         await until_async(
-            lambda: unsupervised(member) == expected and not names(member) & ENDING, timeout_s=3
+            lambda: not unsupervised(member) and not names(member) & ENDING, timeout_s=3
         )
     finally:
-        assert unsupervised(member) ^ expected == set()
+        assert unsupervised(member) == set()
 
 
 async def assert_survives(member: Member, log: Log, task: asyncio.Task[None]) -> None:  # noqa: F811
@@ -123,7 +119,7 @@ def serve(
 
 def test_a_member_with_all_extensions(log: Log, tmp_path: Path) -> None:  # noqa: F811
     async def check(member: Member) -> None:
-        await assert_owns_all_but(member, NOT_YET_SUPERVISED_IN_EXTENSIONS)
+        await assert_owns_all(member)
         assert names(member) >= {"snapshots/periodic", "certificate expiry", "backup schedule"}
         tasks = list(member.supervisor.tasks())
         await asyncio.gather(*(assert_survives(member, log, task) for task in tasks))
@@ -136,6 +132,16 @@ def test_a_member_with_all_extensions(log: Log, tmp_path: Path) -> None:  # noqa
     serve(log, tmp_path, all_extensions(tmp_path), check)
 
 
+def test_the_startup_probes(log: Log, tmp_path: Path) -> None:  # noqa: F811
+    async def check(member: Member) -> None:
+        async with serving_probes(member, [], None, OriginPolicy(), lambda: "", has_started=True):
+            (task,) = (it for it in member.supervisor.tasks() if it.get_name() == "startup probes")
+            await assert_survives(member, log, task)
+        assert task.done()
+
+    serve(log, tmp_path, [], check)
+
+
 def test_tasks_that_start_with_the_first_records(log: Log, tmp_path: Path) -> None:  # noqa: F811
     """Even without flags, a member expires Consul's checks and records the gateway's usage."""
     late = {"consul/nodes", "consul/checks", "consul/sessions", "gateway usage"}
@@ -144,7 +150,7 @@ def test_tasks_that_start_with_the_first_records(log: Log, tmp_path: Path) -> No
         await put(member, CONSUL_CATALOG_PREFIX + b"any")
         await put(member, GATEWAY_PREFIX + b"any")
         await until_async(lambda: names(member) >= late)
-        await assert_owns_all_but(member, set())
+        await assert_owns_all(member)
         tasks = [task for task in member.supervisor.tasks() if task.get_name() in late]
         await asyncio.gather(*(assert_survives(member, log, task) for task in tasks))
         # The task that has started Consul's three replaces them if it fails itself.
