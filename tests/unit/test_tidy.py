@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import re
 import subprocess
-import tomllib
 from collections.abc import Iterable, Iterator
 from functools import cache
 from graphlib import TopologicalSorter
@@ -221,12 +220,6 @@ HANDLES = {
     ("kvstore.store.member.maintenance.cleanup", "Ages"),
 }
 """The results of the API's operations that only their constructors tie to the member."""
-UNCONVERTED = {
-    path.stem: tomllib.loads(path.read_text())
-    for path in (ROOT / "tests/unit/unconverted").glob("*.toml")
-}
-"""The extensions that still use `kvstore.api.unconverted`: the `internals` that each imports, and
-the `operations` of the API that it does not call yet. Add none."""
 
 
 def core_imports(extension: str) -> set[Name]:
@@ -257,16 +250,14 @@ def is_internal(name: Name) -> bool:
         is_class = isinstance(parsed(module).definitions.get(last), ast.ClassDef)
         if is_class and not last.endswith("Error"):
             return True
-    if module.startswith(MEMBER_PACKAGES):
-        return has_member_state(name) and name not in HANDLES
-    return module == "kvstore.api.unconverted"
+    return module.startswith(MEMBER_PACKAGES) and has_member_state(name) and name not in HANDLES
 
 
 @pytest.mark.parametrize("extension", [each.name for each in installed()])
 def test_extensions_import_only_the_api_libraries_and_values(extension: str) -> None:
     imported = core_imports(extension)
     internals = {name for module, name in imported if is_internal((module, name))}
-    assert internals == set(UNCONVERTED.get(extension, {}).get("internals", ()))
+    assert not internals, "use the extension API instead"
     for module, name in imported:
         if not module.startswith(("kvstore.client", "kvstore.pb")):  # These export by design.
             assert defined_at((module, name)) == (module, name), (
@@ -350,16 +341,13 @@ def test_every_operation_of_the_api_has_a_caller() -> None:
     operations = {
         f"{part}.{it}" for part, name in API_CLASSES.items() for it in operations_of(name)
     }
-    converted = (each.name for each in installed() if each.name not in UNCONVERTED)
-    callers = sources(*(f"kvstore/extensions/{name}" for name in converted))
+    callers = sources("kvstore/extensions")
     used = {
         ".".join(use)
         for path in (*callers, ROOT / "kvstore/api/authenticated_api.py")
         for use in re.findall(rf"\b_?({'|'.join(API_CLASSES)})\.(?=(\w+))", path.read_text())
     }
-    expected = {each for entry in UNCONVERTED.values() for each in entry["operations"]}
-    assert not operations - used - expected, "delete the operations that no extension uses"
-    assert not expected - operations
+    assert not operations - used, "delete the operations that no extension uses"
 
 
 # ---- Other conventions ---------------------------------------------------------------------------
