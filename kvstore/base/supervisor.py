@@ -7,7 +7,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager
 from contextvars import Context
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, Self
 
 from prometheus_client import Counter
 
@@ -24,11 +24,6 @@ REPORT_INTERVAL_S: Final = 60.0
 """The minimum interval between log messages about the same failure of a task."""
 
 type Work = Callable[[], Awaitable[object]]
-
-
-class _Report(NamedTuple):
-    error: str
-    logged_at: float
 
 
 class Supervisor:
@@ -49,8 +44,8 @@ class Supervisor:
         # These keep their order, so that the simulator can replay a shutdown.
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._scopes: list[Supervisor] = []
-        self._reports: dict[str, _Report] = {}
-        """The last failure that was logged, by the name of its task."""
+        self._logged_at: dict[tuple[str, str], float] = {}
+        """When each recent failure was logged, by task name and error, oldest first."""
 
     def scope(self, name: str) -> Supervisor:
         """Returns a supervisor for one component. It stops with this one at the latest."""
@@ -145,10 +140,12 @@ class Supervisor:
     def _is_report_due(self, name: str, error: str) -> bool:
         """Returns whether to log a failure now, and if so, records that."""
         now = asyncio.get_running_loop().time()
-        last = self._reports.get(name)
-        if last is not None and last.error == error and now - last.logged_at < REPORT_INTERVAL_S:
+        logged_at = self._logged_at
+        while logged_at and now - logged_at[oldest := next(iter(logged_at))] >= REPORT_INTERVAL_S:
+            del logged_at[oldest]
+        if (name, error) in logged_at:
             return False
-        self._reports[name] = _Report(error, now)
+        logged_at[name, error] = now
         return True
 
     # ---- stopping --------------------------------------------------------------------------

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from contextvars import ContextVar
 from functools import partial
-from itertools import pairwise
+from itertools import cycle, pairwise
 from unittest.mock import AsyncMock
 
 import pytest
@@ -71,6 +71,14 @@ async def test_a_repeated_failure_is_counted_but_rarely_logged(supervisor, metri
         await asyncio.sleep(1.5 * REPORT_INTERVAL_S)
     assert failures(metrics, "work") == work.await_count > 80
     assert len(caplog.records) == 2
+
+
+@on_loop
+async def test_failures_that_alternate_are_rarely_logged_too(supervisor, caplog) -> None:
+    work = AsyncMock(side_effect=cycle([KeyError("one bug"), KeyError("another bug")]))
+    async with supervisor.running("work", work):
+        await asyncio.sleep(1.5 * REPORT_INTERVAL_S)
+    assert len(caplog.records) == 4
 
 
 @on_loop
