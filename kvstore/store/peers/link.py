@@ -271,11 +271,11 @@ class Link:
         self._shared = False
         self.connected_at = started = self._loop.time()
         _LOG.info("connected to member %x at %s", self.peer_id, url)
-        main.watch()
-        self._on_connected(self)
         self._bulk_task = self._supervisor.start("bulk connection", partial(self._keep_bulk, url))
         reason = "this member is stopping"
         try:
+            main.watch()
+            self._on_connected(self)
             reason = await main.closed_reason
         finally:
             self._disconnected(reason)
