@@ -73,10 +73,11 @@ class AccessApi:
         they have been revoked, or None. The authentication of a request checks this itself."""
         return self._member.maintenance.staleness.credential_error
 
-    def is_outdated(self, state: AuthState) -> Awaitable[bool]:
+    def is_outdated(self, state: AuthState, denial: Exception | None = None) -> Awaitable[bool]:
         """Returns whether the cluster has replaced a `state` that has denied a request. The caller
-        then tries once more, because the permission may be new."""
-        return self._users.is_outdated(state)
+        then tries once more, because the permission may be new. Pass the `denial` of a request that
+        may have renewed a lease, because that can come from the leader."""
+        return self._users.is_outdated(state, denial)
 
     def try_catch_up(self) -> Awaitable[None]:
         """Waits for the cluster's `state`, but gives up soon and raises nothing."""

@@ -9,7 +9,7 @@ from typing import Any
 
 from mypy_extensions import mypyc_attr
 
-from kvstore.errors import EtcdError
+from kvstore.errors import USER_EMPTY, EtcdError
 from kvstore.frontends.grpc import limits
 from kvstore.frontends.grpc.authentication import Authenticator, carries_token
 from kvstore.frontends.grpc.call import StreamWriter
@@ -57,6 +57,21 @@ class OrderedSession:
         `permit` raises if the user lacks permission. `start` receives whether `permit` was called.
         """
         self._start_task(self._admit_caller(permit, start))
+
+    def retry_checked(self, retry: Callable[[], None]) -> None:
+        """Handles the leader's denial of a renewal whose permissions this member has not checked.
+
+        Calls `retry` once this member has learned that authentication is enabled.
+        """
+        self._start_task(self._catch_up_and_retry(retry))
+
+    async def _catch_up_and_retry(self, retry: Callable[[], None]) -> None:
+        users = self._authenticator.users
+        await users.try_catch_up()
+        if users.state.enabled:
+            retry()
+        else:
+            self.fail(USER_EMPTY)
 
     def _start_task(self, work: Coroutine[Any, Any, None]) -> None:
         """Runs `work` as a task that is canceled when the stream closes."""

@@ -14,7 +14,6 @@ from kvstore.frontends.http.bodies import UNSUPPORTED_ENCODING
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import NO_HEADERS, Response, header_lines, text_response
 from kvstore.frontends.http.wait import Wait
-from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.member.users import AuthState
 
 _PLAIN_HEADERS: Final = {"X-Content-Type-Options": "nosniff"}
@@ -39,9 +38,7 @@ class _AuthSource(Protocol):
     @property
     def state(self) -> AuthState: ...
 
-    def is_outdated(self, state: AuthState, /) -> Awaitable[bool]: ...
-
-    def try_catch_up(self) -> Awaitable[None]: ...
+    def is_outdated(self, state: AuthState, denial: Exception, /) -> Awaitable[bool]: ...
 
 
 class HttpApi(ABC):
@@ -69,8 +66,8 @@ class HttpApi(ABC):
                     lines = response.lines + _ENCODINGS_LINES
                     status = HTTPStatus.UNSUPPORTED_MEDIA_TYPE
                     response = Response(response.body, status, lines=lines)
-            denied = response is not None and response.status in _DENIALS
-            if not (denied and source and auth and await _is_outdated(source, auth, error)):
+            denied = response is not None and (response.status in _DENIALS or error == USER_EMPTY)
+            if not (denied and source and auth and await source.is_outdated(auth, error)):
                 if isinstance(error, EtcdError):
                     note_error(error)
                 if response is None:
@@ -86,14 +83,6 @@ class HttpApi(ABC):
     @abstractmethod
     def _error_response(self, request: Request, error: Exception) -> Response | None:
         """Returns the error response for an exception, or None to let it propagate."""
-
-
-async def _is_outdated(source: _AuthSource, auth: AuthState, denial: Exception) -> bool:
-    """Returns whether the cluster has replaced the state under which a request was denied."""
-    if not auth.enabled and denial == USER_EMPTY and PRINCIPAL.get() is not None:
-        # This member has forwarded a renewal unchecked, but the leader requires authentication.
-        await source.try_catch_up()
-    return await source.is_outdated(auth)
 
 
 def plain_text(status: HTTPStatus, text: str) -> Response:

@@ -312,13 +312,17 @@ class Users:
         """Like `catch_up`, but gives up soon, for requests that a stalled member must serve."""
         await asyncio.wait((self.next_round(),), timeout=_TRY_CATCH_UP_S)
 
-    async def is_outdated(self, auth: AuthState) -> bool:
-        """Returns whether the cluster has replaced `auth`, which has denied a request.
+    async def is_outdated(self, auth: AuthState, denial: Exception | None = None) -> bool:
+        """Returns whether the cluster has replaced `auth`, under which a request was denied.
 
         Without a leader, the denial stands.
         """
-        if auth.enabled and auth is self.state and self._member.leader_id:
-            await self.catch_up()
+        if auth is self.state and self._member.leader_id:
+            if auth.enabled:
+                await self.catch_up()
+            elif denial == USER_EMPTY:
+                # The leader has denied a renewal that this member saw no reason to check.
+                await self.try_catch_up()
         return auth is not self.state
 
     async def retry_denied[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
@@ -327,7 +331,7 @@ class Users:
         try:
             return await attempt()
         except EtcdError as error:
-            if not is_denied(error) or not await self.is_outdated(auth):
+            if not is_denied(error) or not await self.is_outdated(auth, error):
                 raise
             detach(error)
         return await attempt()

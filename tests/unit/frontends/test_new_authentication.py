@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
-from kvstore.errors import USER_EMPTY
+from kvstore.errors import PERMISSION_DENIED, USER_EMPTY
 from kvstore.extensions.consul import app as consul_app
+from kvstore.extensions.eureka import app as eureka_app
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
-from kvstore.pb import diagnostics_pb2, rpc_pb2
+from kvstore.pb import diagnostics_pb2, registry_pb2, rpc_pb2
 from kvstore.security.secret_encryption import SecretCipher
 from kvstore.security.settings import LoginConfig
 from kvstore.store.member.users import AuthChange, AuthMethod, Principal
@@ -22,17 +23,20 @@ from tests.support.in_process.apis import build_api
 from tests.support.in_process.frontends import http_frontends
 from tests.support.internals import runtime_of
 from tests.unit.extensions.consul.api import json_of
+from tests.unit.extensions.eureka.eureka import Eureka, record
 from tests.unit.extensions.mesh.services.test_identity import write_keys
 from tests.unit.extensions.zookeeper.sessions import FakeClient, node_of, serving
 from tests.unit.frontends.grpc.test_users_on_members import change
-from tests.unit.frontends.test_new_credentials import LAG_S, Cluster
+from tests.unit.frontends.test_new_credentials import LAG_S, Cluster, with_token
 
 
 @asynccontextmanager
-async def unsecured(directory: Path, names: str = "ab") -> AsyncIterator[Cluster]:
+async def unsecured(
+    directory: Path, names: str = "ab", make_app: Any = consul_app.make_app
+) -> AsyncIterator[Cluster]:
     """Yields a cluster without users."""
     async with http_frontends(
-        directory, consul_app.make_app, *names, logins=LoginConfig(bcrypt_cost=4)
+        directory, make_app, *names, logins=LoginConfig(bcrypt_cost=4)
     ) as frontends:
         cluster = Cluster(frontends)
         await frontends.world.nodes.have_lead(cluster.nodes["a"])
@@ -197,7 +201,8 @@ async def test_consul_renewal_with_an_earlier_token(tmp_path: Path, path: str) -
         anonymous, user = await asyncio.gather(
             put(url, member="b"), put(url, member="b", headers=headers)
         )
-        assert (anonymous.status, user.status) == (403, 200)
+        assert user.status == 200
+        assert anonymous.status == (await put(url)).status == (404 if "session" in path else 403)
 
 
 @on_loop
@@ -219,3 +224,63 @@ async def test_consul_renewal_with_a_new_role(tmp_path: Path) -> None:
         async with cluster.lagging():
             await cluster.change(AuthChange.USER_GRANT_ROLE, user="al", role="owner")
         assert (await put(url, member="b", headers=al)).status == 200
+
+
+@pytest.mark.parametrize(
+    "method", ["LeaseKeepAlive", "Heartbeat", "HeartbeatStream", "Register"], ids=str.lower
+)
+@on_loop
+async def test_grpc_renewal_with_an_earlier_token(tmp_path: Path, method: str) -> None:
+    """The member checks the permissions once the leader has denied its unchecked renewal."""
+    registry = "/kvstore.registry.v1.Registry/"
+    name = {"service": "web", "id": "w"}
+    ports = [{"name": "http", "number": 80}]
+    register = registry_pb2.RegisterRequest(
+        instance={"name": name, "address": "10.0.0.1", "ports": ports, "ttl_s": 600}
+    )
+    async with unsecured(tmp_path) as cluster:
+        calls = cluster.calls
+        await cluster.users.add("al", b"/")
+        await cluster.users.add("other", b"/other/")
+        callers = [CallerInfo({}, "", None)] + [
+            with_token(await cluster.users.long_lived_token(each)) for each in ("other", "al")
+        ]
+        lease = (await calls.call(registry + "Register", register, callers[0])).instance.lease
+        path, request = registry + method, registry_pb2.HeartbeatRequest(leases=[lease])
+        if method == "LeaseKeepAlive":
+            path, request = "/etcdserverpb.Lease/" + method, rpc_pb2.LeaseKeepAliveRequest(ID=lease)
+        elif method == "Register":
+            request = register
+
+        async def renew(caller: CallerInfo) -> bytes:
+            if method in ("Heartbeat", "Register"):
+                return await calls.call_raw(path, request.SerializeToString(), caller)
+            responses: asyncio.Queue[bytes] = asyncio.Queue()
+
+            async def requests() -> AsyncIterator[bytes]:
+                yield request.SerializeToString()
+
+            await calls.session(cluster.table.get(path), requests(), caller, responses.put)
+            return responses.get_nowait()
+
+        async with cluster.lagging():
+            await cluster.users.enable()
+        *denials, response = await asyncio.gather(*map(renew, callers), return_exceptions=True)
+        assert denials == [USER_EMPTY, PERMISSION_DENIED]
+        assert response == await renew(callers[-1])
+
+
+@on_loop
+async def test_eureka_heartbeat_with_a_password(tmp_path: Path) -> None:
+    """The member ignores the password until it knows that authentication is enabled."""
+    async with unsecured(tmp_path, make_app=eureka_app.make_app) as cluster:
+        eureka = Eureka(cluster.frontends)
+        await cluster.users.add("al", b"/")
+        await eureka.post(record(), member="b")
+        async with cluster.lagging():
+            await cluster.users.enable()
+        statuses = await asyncio.gather(
+            eureka.put("apps/PAY/h1", member="b"),
+            eureka.put("apps/PAY/h1", member="b", headers={"Authorization": "Basic YWw6YWw="}),
+        )
+        assert statuses == [401, 200]

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 from kvstore.base.result_meter import reserve_for_task
-from kvstore.errors import LEASE_NOT_FOUND, EtcdError
+from kvstore.errors import LEASE_NOT_FOUND, USER_EMPTY, EtcdError
 from kvstore.frontends.grpc import limits, validation
 from kvstore.frontends.grpc.authentication import Authenticator, LoginNotAppliedError
 from kvstore.frontends.grpc.call import Call, MethodTable, StreamWriter, UnaryResult, reply_callback
@@ -173,6 +173,14 @@ class _Renewal(ResponseSlot):
         self.response = self._header + self.request.response(ttl_s or 0)
         self._session.complete(self)
 
+    def unchecked_done(self, ttl_s: int | None, error: EtcdError | None) -> None:
+        """Like `done`, for a renewal that was sent while authentication seemed to be disabled."""
+        session = self._session
+        if error is not None and error == USER_EMPTY and session.is_open:
+            session.retry_checked(partial(session.authenticate_and_renew, self))
+        else:
+            self.done(ttl_s, error)
+
 
 class _KeepAliveSession(OrderedSession):
     """A LeaseKeepAlive stream."""
@@ -197,7 +205,7 @@ class _KeepAliveSession(OrderedSession):
             try:
                 principal = authenticator.find(self._writer)
             except LoginNotAppliedError:
-                self._start_task(self._renew_after_login(self._enqueue(header)))
+                self.authenticate_and_renew(self._enqueue(header))
                 return
         ttl_s = member.leases.try_renew(request.lease_id)
         if not ttl_s:
@@ -221,7 +229,11 @@ class _KeepAliveSession(OrderedSession):
             renewal.principal = principal
             self._member.renewals.renew_if_permitted(lease_id, renewal, renewal.done)
         else:
-            self._member.leases.keep_alive(lease_id, renewal.done)
+            self._member.leases.keep_alive(lease_id, renewal.unchecked_done)
+
+    def authenticate_and_renew(self, renewal: _Renewal) -> None:
+        """Like `_renew`, but first identifies the caller, for which it may have to catch up."""
+        self._start_task(self._renew_after_login(renewal))
 
     async def _renew_after_login(self, renewal: _Renewal) -> None:
         try:

@@ -7,7 +7,8 @@ from typing import Any
 
 from kvstore.base.extension import instance_rules
 from kvstore.base.result_meter import reserve_for_task
-from kvstore.errors import EtcdError
+from kvstore.base.tasks import TaskSet
+from kvstore.errors import USER_EMPTY, EtcdError, detach
 from kvstore.frontends.grpc import validation
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.delayed_calls import await_handler
@@ -65,6 +66,7 @@ class RegistryApi(GrpcService):
         self._registry = registry
         self._lookups = CachedLookups(registry, "grpc", _serialize_lookup)
         self._service_lists: CacheSection[bytes] = registry.catalog.responses.section("grpc")
+        self._heartbeat_retries = TaskSet()
 
     def register(self, table: MethodTable) -> None:
         """Registers the service's methods. Learners serve only the read-only ones."""
@@ -178,11 +180,28 @@ class RegistryApi(GrpcService):
         await self._authorize_heartbeat(request, call.principal)
         return await await_handler(lambda inner: self._beat(inner, request, permitted=True), call)
 
+    async def _retry_heartbeat(self, call: Call, request: Any) -> None:
+        """Handles the leader's denial of a heartbeat whose permissions this member has not checked,
+        because it has not learned yet that authentication is enabled."""
+        users = self._member.users
+        await users.try_catch_up()
+        if not users.state.enabled:
+            call.fail(USER_EMPTY)
+            return
+        try:
+            call.principal = call.principal or await self._interceptors.authenticator.wait(call)
+            call.reply(await self._checked_heartbeat(call, request))
+        except EtcdError as error:
+            detach(error)
+            call.fail(error)
+
     def _beat(self, call: Call, request: Any, *, permitted: bool) -> None:
 
         def done(result: bytes, error: EtcdError | None) -> None:
             if error is None:
                 call.reply(result)
+            elif error == USER_EMPTY and not permitted:
+                self._heartbeat_retries.spawn(self._retry_heartbeat(call, request))
             else:
                 call.fail(error)
 

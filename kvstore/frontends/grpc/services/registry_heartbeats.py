@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any
 
-from kvstore.errors import EtcdError
+from kvstore.errors import USER_EMPTY, EtcdError
 from kvstore.frontends.grpc import validation
 from kvstore.frontends.grpc.call import StreamWriter
 from kvstore.frontends.grpc.encoding import serialize
@@ -82,18 +83,22 @@ class HeartbeatSession(OrderedSession):
         request = validation.parse_streamed(pb.HeartbeatRequest, payload)
         slot = ResponseSlot()
         self._queue.append(slot)
-
-        def callback(response: bytes, error: EtcdError | None) -> None:
-            if error is not None:
-                self.fail(error)
-                return
-            slot.response = response
-            self.complete(slot)
-
-        def start(permitted: bool) -> None:
-            handle_heartbeat(self._registry, request, self._header, callback, permitted)
-
         if self._has_token or self._authenticator.auth.enabled:
-            self.authorize(lambda principal: self._permit(request, principal), start)
+            self._authorize_and_start(request, slot)
         else:
-            start(False)
+            self._start(request, slot, False)
+
+    def _authorize_and_start(self, request: Any, slot: ResponseSlot) -> None:
+        self.authorize(partial(self._permit, request), partial(self._start, request, slot))
+
+    def _start(self, request: Any, slot: ResponseSlot, permitted: bool) -> None:
+        def callback(response: bytes, error: EtcdError | None) -> None:
+            if error is None:
+                slot.response = response
+                self.complete(slot)
+            elif error == USER_EMPTY and not permitted and self.is_open:
+                self.retry_checked(partial(self._authorize_and_start, request, slot))
+            else:
+                self.fail(error)
+
+        handle_heartbeat(self._registry, request, self._header, callback, permitted)

@@ -2,7 +2,8 @@
 
 The member that receives a keep-alive checks the client's permissions. A lagging member may not know
 yet that authentication is enabled, and would skip the check. A forwarded keep-alive therefore has a
-`permitted` flag, which the leader requires while authentication is enabled.
+`permitted` flag, which the leader requires while authentication is enabled. Otherwise it responds
+with USER_EMPTY, and the front end catches up, checks the permissions and tries once more.
 
 Single keep-alives that arrive in the same loop iteration are renewed as one batch. Those that the
 leader defers are sent again on their own, so that the others do not wait for them.
