@@ -21,7 +21,7 @@ from kvstore.frontends.grpc.services.lease import LeaseService
 from kvstore.frontends.grpc.services.lock import LockService
 from kvstore.frontends.grpc.services.maintenance import MaintenanceService
 from kvstore.frontends.grpc.services.reflection import ReflectionService
-from kvstore.frontends.grpc.services.registry import RegistryApi
+from kvstore.frontends.grpc.services.registry import RegistryGrpcService
 from kvstore.frontends.grpc.services.secrets import SecretService
 from kvstore.frontends.grpc.services.tokens import TokenService
 from kvstore.frontends.grpc.services.watch import WatchService
@@ -113,7 +113,7 @@ def build_api(
         LockService(member, interceptors),
         ElectionService(member, interceptors),
         health,
-        *(() if registry is None else (RegistryApi(registry, interceptors),)),
+        *(() if registry is None else (RegistryGrpcService(registry, interceptors),)),
         ReflectionService(interceptors.authenticator),
     )
     for service in services:

@@ -54,7 +54,7 @@ _HISTORY_LIMIT = 100
 _HISTORY_LIMIT_MAX = 10_000
 
 
-class RegistryApi(GrpcService):
+class RegistryGrpcService(GrpcService):
     """Implements kvstore.registry.v1.Registry."""
 
     path = "/kvstore.registry.v1.Registry/"
