@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.api.tcp_listener import BoundSocket, TcpListener
 from kvstore.base.async_import import load
-from kvstore.errors import EtcdError
 from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.grpc.service import GrpcService, RpcService
 
@@ -17,6 +16,7 @@ if TYPE_CHECKING:
     from kvstore.base.network.listeners import MakeProtocol
     from kvstore.base.network.origins import OriginPolicy
     from kvstore.base.slow_requests import SlowRequestLog
+    from kvstore.errors import EtcdError
     from kvstore.frontends.grpc.call import Method, SessionHandler, UnaryHandler
     from kvstore.frontends.grpc.services.method_table import GrpcApi
     from kvstore.frontends.http.application import Application, Middleware
@@ -129,16 +129,7 @@ class ServeApi:
     def subscribe_to_early_denials(self, callback: Callable[[Any, EtcdError], None]) -> None:
         """Passes the source and the error of each large request that is denied before it is read,
         and so reaches no handler, to `callback`."""
-        authenticate = self._table.authenticate
-
-        def authenticate_and_report(source: Any) -> None:
-            try:
-                authenticate(source)
-            except EtcdError as error:
-                callback(source, error)
-                raise
-
-        self._table.authenticate = authenticate_and_report
+        self._table.early_denial_subscribers.append(callback)
 
     def rpc_traffic(self) -> dict[object, tuple[str, int, int]]:
         """Returns the peer, the requests started and the frames sent of each gRPC connection."""

@@ -304,9 +304,15 @@ def _allow_all(_source: object) -> None:
 class MethodTable:
     """The methods that a server exposes, indexed by path."""
 
-    def __init__(self, allowed: Container[str] | None = None) -> None:
-        """`allowed` holds the paths that have an authorization rule. None disables that check."""
+    def __init__(
+        self,
+        allowed: Container[str] | None = None,
+        authenticate: Callable[[Any], None] = _allow_all,
+    ) -> None:
+        """`allowed` holds the paths that have an authorization rule. None disables that check.
+        `authenticate` raises if a caller must be authenticated and is not."""
         self._allowed = allowed
+        self._authenticate = authenticate
         self._methods: dict[str, Method] = {}
         self.received_bytes = 0
         """Total size of the request messages of all methods."""
@@ -314,13 +320,22 @@ class MethodTable:
         """Total size of the response messages of all methods."""
         self.traffic: list[Callable[[], dict[object, tuple[str, int, int]]]] = []
         """Per transport, returns each connection's peer, requests started and frames sent."""
-        self.authenticate: Callable[[Any], None] = _allow_all
-        """Raises if the caller must be authenticated and is not. Called before a large request is
-        read."""
+        self.early_denial_subscribers: list[Callable[[Any, EtcdError], None]] = []
+        """Callbacks that receive the source and the error of each failure of `authenticate`."""
         self.slow_requests = SlowRequestLog()
         """Shared by all APIs of the member."""
         self.waiting: set[str] = set()
         """The paths of the unary methods that can wait by design, and so never count as slow."""
+
+    def authenticate(self, source: Any) -> None:
+        """Raises if the caller must be authenticated and is not. Called before a large request is
+        read."""
+        try:
+            self._authenticate(source)
+        except EtcdError as error:
+            for subscriber in self.early_denial_subscribers:
+                subscriber(source, error)
+            raise
 
     def enable_histograms(self) -> None:
         """Enables latency histograms for all methods."""

@@ -84,15 +84,15 @@ def build_api(
     secrets; without it, secrets are unavailable. Raises BadKeyError if the
     token signing key is unusable.
     """
-    table = MethodTable(RULES)
+    config = logins or LoginConfig()
+    interceptors = Interceptors(member, config)
+    table = MethodTable(RULES, interceptors.authenticator.authenticate)
     table.waiting |= {
         "/v3lockpb.Lock/Lock",
         "/v3electionpb.Election/Campaign",
         "/kvstore.registry.v1.Registry/Deregister",
         "/kvstore.registry.v1.Registry/Drain",
     }
-    config = logins or LoginConfig()
-    interceptors = Interceptors(member, config)
     health = HealthService(member, interceptors)
     secrets = SecretService(member, interceptors, cipher)
     members = None
@@ -118,7 +118,6 @@ def build_api(
     )
     for service in services:
         service.register(table)
-    table.authenticate = interceptors.authenticator.authenticate
     return GrpcApi(
         table,
         health,
