@@ -263,7 +263,8 @@ class RegistryApi:
         """Renews an instance. Returns False if it does not exist or has no TTL.
 
         A heartbeat is not written to the log, so the caller checks the client's permissions. It
-        sets `permitted` if it has; see `StoreApi.keep_alive_async`.
+        sets `permitted` if it has. The leader requires that while authentication is enabled, which
+        this member may not know yet.
         """
         ttls = await self._service.heartbeat_async((), (name,), permitted)
         return ttls[0] > 0

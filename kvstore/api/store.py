@@ -304,24 +304,18 @@ class StoreApi:
             if error != LEASE_NOT_FOUND:
                 raise
 
-    async def renew(self, lease_id: int, principal: Principal | None) -> bool:
+    def renew(self, lease_id: int, principal: Principal | None) -> Awaitable[bool]:
         """Renews a lease if the principal may write all its keys. Returns False if it is gone."""
-        if self._member.leases.try_renew(lease_id):
-            return True
-        return await self._member.renewals.renew(lease_id, principal)
+        return self._member.renewals.renew(lease_id, principal)
 
-    def keep_alive_async(self, lease_id: int, *, permitted: bool) -> Awaitable[int]:
-        """Renews a lease. Returns its TTL, or 0 if it is gone.
-
-        The caller checks the client's permissions, and sets `permitted` if it has. The leader
-        requires that while authentication is enabled, which this member may not know yet.
-        """
-        return awaited(
-            lambda done: self._member.leases.keep_alive(lease_id, done, permitted=permitted)
-        )
+    def keep_alive_async(self, lease_id: int) -> Awaitable[int]:
+        """Renews a lease without checking permissions, which the caller must have done. Returns its
+        TTL, or 0 if it is gone. Use `renew` for a client that this member has not checked because
+        authentication seems to be disabled."""
+        return awaited(lambda done: self._member.leases.keep_alive(lease_id, done, permitted=True))
 
     def keep_many_alive(self, lease_ids: Sequence[int], done: Done[list[int]]) -> None:
-        """Like a permitted `keep_alive_async`, for up to `MAX_RENEWALS_PER_CALL` leases. A negative
+        """Like `keep_alive_async`, for up to `MAX_RENEWALS_PER_CALL` leases. A negative
         TTL means that the lease depends on a pending entry, and the caller should retry."""
         self._member.leases.renew(Renewal(lease_ids, permitted=True, wait=False), done)
 

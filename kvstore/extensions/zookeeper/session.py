@@ -420,7 +420,7 @@ class Session(Pipeline):
     async def _renew(self, then: Callable[[], None]) -> None:
         """Renews the lease without waiting for the server's next tick."""
         began = self._member.clock()
-        if not await self._store.keep_alive_async(self.id, permitted=True):
+        if not await self._store.keep_alive_async(self.id):
             self.close("cannot renew the session: it has expired")
         elif not self.closed:
             self.renewed_at, self._login_deadline = max(self.renewed_at, began), math.inf

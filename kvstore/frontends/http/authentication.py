@@ -80,9 +80,8 @@ class HttpAuthenticator:
     def __init__(self, authenticator: Authenticator) -> None:
         self._authenticator = authenticator
         self.local_token = authenticator.local_token
-        self.subscribers = authenticator.subscribers
         self._verified: BoundedCache[object, _Verified] = BoundedCache(_CACHE_SIZE)
-        self.subscribers.append(self._verified.clear)
+        authenticator.subscribers.append(self._verified.clear)
 
     @property
     def enabled(self) -> bool:
@@ -118,12 +117,6 @@ class HttpAuthenticator:
             PRINCIPAL.set(verified.principal)
         request.is_authorized = verified.is_valid
         return verified.permissions
-
-    def require_user(self) -> None:
-        """Raises if authentication is enabled and the client is not authenticated."""
-        permissions = self._authenticator.users.permissions(PRINCIPAL.get(), for_keys=False)
-        if permissions is not None:
-            permissions.require_authenticated()
 
     def permissions(self) -> UserPermissions | None:
         """Returns the client's current permissions, or None if it is unrestricted.

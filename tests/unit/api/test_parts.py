@@ -86,7 +86,7 @@ async def test_a_lease_is_renewed_until_it_is_revoked(tmp_path: Path) -> None:
         lease = store.new_lease_id()
         await store.grant(lease, 60, MEMBER)
         assert store.has_lease(lease) and await store.renew(lease, None)
-        assert await store.keep_alive_async(lease, permitted=False) == 60
+        assert await store.keep_alive_async(lease) == 60
         assert await awaited(lambda done: store.keep_many_alive([lease, 1], done)) == [60, 0]
         assert 0 < await store.remaining_ttl_s(lease) <= 60
         for _ in range(2):

@@ -209,7 +209,7 @@ class NodeKeys:
         if not self._access.enabled:
             return await self._store.renew(lease, PRINCIPAL.get())
         self._access.permit_change(key)
-        return bool(await self._store.keep_alive_async(lease, permitted=True))
+        return bool(await self._store.keep_alive_async(lease))
 
     async def write_with_leases[T](
         self,
