@@ -38,8 +38,8 @@ class RegistryApi:
     """The service registry.
 
     Reads come from this member's memory, need no leader and check no permissions (see `may_read`).
-    Writes are authorized as `PRINCIPAL`, which `AuthenticatedApi` sets for each request. They raise
-    `ValidationError` for an invalid instance.
+    Writes are authorized as `PRINCIPAL`, which `AuthenticatedApi` sets for each request. An RPC or
+    a background task must set it itself. Writes raise `ValidationError` for an invalid instance.
     """
 
     def __init__(self, service: RegistryService) -> None:
