@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.errors import PERMISSION_DENIED, USER_EMPTY
+from kvstore.errors import PERMISSION_DENIED, USER_EMPTY, EtcdError
 from kvstore.extensions.consul import app as consul_app
 from kvstore.extensions.eureka import app as eureka_app
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
@@ -284,3 +284,15 @@ async def test_eureka_heartbeat_with_a_password(tmp_path: Path) -> None:
             eureka.put("apps/PAY/h1", member="b", headers={"Authorization": "Basic YWw6YWw="}),
         )
         assert statuses == [401, 200]
+
+
+@on_loop
+async def test_early_denials_begin_with_authentication(tmp_path: Path) -> None:
+    async with unsecured(tmp_path) as cluster:
+        api, anonymous, denials = build_api(cluster.nodes["a"]), CallerInfo({}, "", None), []
+        api.context.serve.subscribe_to_early_denials(lambda *denial: denials.append(denial))
+        api.table.authenticate(anonymous)
+        await cluster.users.enable()
+        with pytest.raises(EtcdError):
+            api.table.authenticate(anonymous)
+        assert denials == [(anonymous, USER_EMPTY)]
