@@ -38,8 +38,8 @@ class RegistryApi:
     """The service registry.
 
     Reads come from this member's memory, need no leader and check no permissions (see `may_read`).
-    Writes are authorized as `PRINCIPAL`, which `AuthenticatedApi` sets for each request. They raise
-    `ValidationError` for an invalid instance.
+    Writes are authorized as `PRINCIPAL`, which `AuthenticatedApi` sets for each request. An RPC or
+    a background task must set it itself. Writes raise `ValidationError` for an invalid instance.
     """
 
     def __init__(self, service: RegistryService) -> None:
@@ -263,7 +263,8 @@ class RegistryApi:
         """Renews an instance. Returns False if it does not exist or has no TTL.
 
         A heartbeat is not written to the log, so the caller checks the client's permissions. It
-        sets `permitted` if it has; see `StoreApi.keep_alive_async`.
+        sets `permitted` if it has. The leader requires that while authentication is enabled, which
+        this member may not know yet.
         """
         ttls = await self._service.heartbeat_async((), (name,), permitted)
         return ttls[0] > 0

@@ -21,7 +21,7 @@ from kvstore.frontends.grpc.services.lease import LeaseService
 from kvstore.frontends.grpc.services.lock import LockService
 from kvstore.frontends.grpc.services.maintenance import MaintenanceService
 from kvstore.frontends.grpc.services.reflection import ReflectionService
-from kvstore.frontends.grpc.services.registry import RegistryApi
+from kvstore.frontends.grpc.services.registry import RegistryGrpcService
 from kvstore.frontends.grpc.services.secrets import SecretService
 from kvstore.frontends.grpc.services.tokens import TokenService
 from kvstore.frontends.grpc.services.watch import WatchService
@@ -84,15 +84,15 @@ def build_api(
     secrets; without it, secrets are unavailable. Raises BadKeyError if the
     token signing key is unusable.
     """
-    table = MethodTable(RULES)
+    config = logins or LoginConfig()
+    interceptors = Interceptors(member, config)
+    table = MethodTable(RULES, interceptors.authenticator.authenticate)
     table.waiting |= {
         "/v3lockpb.Lock/Lock",
         "/v3electionpb.Election/Campaign",
         "/kvstore.registry.v1.Registry/Deregister",
         "/kvstore.registry.v1.Registry/Drain",
     }
-    config = logins or LoginConfig()
-    interceptors = Interceptors(member, config)
     health = HealthService(member, interceptors)
     secrets = SecretService(member, interceptors, cipher)
     members = None
@@ -113,12 +113,11 @@ def build_api(
         LockService(member, interceptors),
         ElectionService(member, interceptors),
         health,
-        *(() if registry is None else (RegistryApi(registry, interceptors),)),
+        *(() if registry is None else (RegistryGrpcService(registry, interceptors),)),
         ReflectionService(interceptors.authenticator),
     )
     for service in services:
         service.register(table)
-    table.authenticate = interceptors.authenticator.authenticate
     return GrpcApi(
         table,
         health,
