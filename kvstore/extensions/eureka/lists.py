@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from itertools import batched
 from time import perf_counter, thread_time
 from typing import Final, NamedTuple
 
@@ -46,6 +47,8 @@ CHUNK_BYTES: Final = 256 * 1024
 """Larger lists are not copied for the HTTP server's cache."""
 READY_WAIT_S: Final = 3.0
 """How long a request waits for a starting member to load the registry."""
+_BATCH_INSTANCES: Final = 16
+"""The instances that are added to a list between two looks at the clock."""
 
 
 Body = bytes | bytearray
@@ -263,9 +266,9 @@ class ListCache:
             start, end = output_format.application(name)
             body += separator + start
             separator = b""
-            for member in members:
+            for batch in batched(members, _BATCH_INSTANCES, strict=False):
                 body += separator
-                body += member.text(output_format)
+                body += output_format.separator.join([each.text(output_format) for each in batch])
                 separator = output_format.separator
                 if self._throttle.expired:
                     await self._throttle.yield_to_loop()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import struct
 from collections.abc import Awaitable, Callable, Coroutine
 from time import monotonic
 from typing import Any, Final, Protocol, cast
@@ -34,6 +35,7 @@ _FLUSH_BYTES: Final = 64 * 1024
 _FRAMES_PER_SLICE: Final = 512
 _STALLED_S: Final = 10.0
 _BYTES_PER_SLICE: Final = 64 * 1024
+_unpack_length: Final = struct.Struct(">I").unpack_from
 
 
 class Listener(Protocol):
@@ -199,7 +201,7 @@ class Connection(asyncio.Protocol):
         size = len(buffer)
         wants_more = True
         while size - at >= 4 and not self._closed:
-            length = int.from_bytes(buffer[at : at + 4])
+            length: int = _unpack_length(buffer, at)[0]
             if (self._logging_in or self._permissions.pending) and self._awaits_login(at, length):
                 wants_more = False
                 break

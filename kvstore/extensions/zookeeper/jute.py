@@ -61,8 +61,18 @@ _RESPONSE_HEADER: Final = struct.Struct(">iiqi")
 _MULTI_HEADER: Final = struct.Struct(">i?i")
 _CONNECT_REQUEST: Final = struct.Struct(">iqiq")
 _STAT: Final = struct.Struct(">qqqqiiiqiiq")
-_NULL: Final = _INT.pack(-1)
-MULTI_END: Final = _MULTI_HEADER.pack(-1, True, -1)
+# Compiled code would look up these attributes by name at every use.
+_pack_int: Final = _INT.pack
+_pack_stat: Final = _STAT.pack
+_pack_response_header: Final = _RESPONSE_HEADER.pack
+_pack_multi_header: Final = _MULTI_HEADER.pack
+_unpack_int: Final = _INT.unpack_from
+_unpack_request_header: Final = _REQUEST_HEADER.unpack_from
+_unpack_multi_header: Final = _MULTI_HEADER.unpack_from
+_REQUEST_HEADER_BYTES: Final = _REQUEST_HEADER.size
+_MULTI_HEADER_BYTES: Final = _MULTI_HEADER.size
+_NULL: Final = _pack_int(-1)
+MULTI_END: Final = _pack_multi_header(-1, True, -1)
 _EVENT_XID: Final = -1
 _SYNC_CONNECTED: Final = 3
 _CREATES_WITH_STAT: Final = frozenset((OpCode.CREATE2, OpCode.CREATE_CONTAINER, OpCode.CREATE_TTL))
@@ -97,9 +107,9 @@ class RequestDecoder:
 
     def step(self) -> tuple[int, Request] | None:
         """Returns the xid and the request, or None if it must be called again. Raises JuteError."""
-        self.at = _REQUEST_HEADER.size
+        self.at = _REQUEST_HEADER_BYTES
         try:
-            xid, opcode = _REQUEST_HEADER.unpack_from(self.frame)
+            xid, opcode = _unpack_request_header(self.frame)
             decode = _REQUESTS.get(opcode)
             return xid, Unsupported(opcode) if decode is None else decode(self)
         except struct.error:
@@ -120,7 +130,7 @@ class RequestDecoder:
         return tuple(found)
 
     def integer(self) -> int:
-        value: int = _INT.unpack_from(self.frame, self.at)[0]
+        value: int = _unpack_int(self.frame, self.at)[0]
         self.at += 4
         return value
 
@@ -136,7 +146,7 @@ class RequestDecoder:
         return self.frame[self.at - 1] != 0
 
     def buffer(self) -> bytes | None:
-        length: int = _INT.unpack_from(self.frame, self.at)[0]
+        length: int = _unpack_int(self.frame, self.at)[0]
         start = self.at + 4
         if length == -1:
             self.at = start
@@ -189,9 +199,10 @@ _OPERATIONS: Final[dict[int, Callable[[RequestDecoder], Operation]]] = {
 
 def _next_opcode(r: RequestDecoder) -> int | None:
     """Reads the header of the next operation in a multi. Returns None after the last one."""
-    opcode, done, _ = _MULTI_HEADER.unpack_from(r.frame, r.at)
-    r.at += _MULTI_HEADER.size
-    return None if done else int(opcode)
+    header: tuple[int, bool, int] = _unpack_multi_header(r.frame, r.at)
+    opcode, done, _ = header
+    r.at += _MULTI_HEADER_BYTES
+    return None if done else opcode
 
 
 def _next_write(r: RequestDecoder) -> tuple[int, Operation] | None:
@@ -278,7 +289,7 @@ def connect_response(
 
 def response(xid: int, zxid: int, code: int = 0, body: bytes = b"") -> bytes:
     """Encodes a response. `body` comes from one of the functions below, unless `code` is set."""
-    return _RESPONSE_HEADER.pack(16 + len(body), xid, zxid, code) + body
+    return _pack_response_header(16 + len(body), xid, zxid, code) + body
 
 
 def event(kind: int, path: str, zxid: int = -1) -> bytes:
@@ -292,47 +303,47 @@ def event(kind: int, path: str, zxid: int = -1) -> bytes:
 
 def buffer_body(data: bytes | None) -> bytes:
     """Encodes a buffer. A failed SASL step needs a null one: Java's client ignores the code."""
-    return _NULL if data is None else _INT.pack(len(data)) + data
+    return _NULL if data is None else _pack_int(len(data)) + data
 
 
 def int_body(value: int) -> bytes:
     """For getAllChildrenNumber, and for addWatch with the value 0."""
-    return _INT.pack(value)
+    return _pack_int(value)
 
 
 def string_body(text: str) -> bytes:
     """For sync."""
     data = text.encode()
-    return _INT.pack(len(data)) + data
+    return _pack_int(len(data)) + data
 
 
 def stat_body(stat: Stat) -> bytes:
     """For exists."""
-    return _STAT.pack(*stat)
+    return _pack_stat(*stat)
 
 
 def data_body(data: bytes | None, stat: Stat) -> bytes:
     """For getData."""
-    return buffer_body(data) + _STAT.pack(*stat)
+    return buffer_body(data) + _pack_stat(*stat)
 
 
 def children_body(names: Sequence[str]) -> bytes:
     """For getEphemerals."""
-    return _INT.pack(len(names)) + b"".join(map(string_body, names))
+    return _pack_int(len(names)) + b"".join(map(string_body, names))
 
 
 def acl_body(acl: Sequence[Acl], stat: Stat) -> bytes:
     """For getACL."""
     entries = (
-        _INT.pack(perms) + string_body(scheme) + string_body(id) for perms, scheme, id in acl
+        _pack_int(perms) + string_body(scheme) + string_body(id) for perms, scheme, id in acl
     )
-    return _INT.pack(len(acl)) + b"".join(entries) + _STAT.pack(*stat)
+    return _pack_int(len(acl)) + b"".join(entries) + _pack_stat(*stat)
 
 
 def identities_body(identities: Sequence[Identity]) -> bytes:
     """For whoAmI. Each identity is a scheme and a user name."""
     entries = (string_body(scheme) + string_body(user) for scheme, user in identities)
-    return _INT.pack(len(identities)) + b"".join(entries)
+    return _pack_int(len(identities)) + b"".join(entries)
 
 
 def write_body(opcode: int, result: OpResult) -> bytes:
@@ -342,14 +353,14 @@ def write_body(opcode: int, result: OpResult) -> bytes:
     if result.stat is None:
         return b""
     if opcode in _SETS:
-        return _STAT.pack(*result.stat)
+        return _pack_stat(*result.stat)
     if opcode in _CREATES_WITH_STAT:
-        return string_body(result.path) + _STAT.pack(*result.stat)
+        return string_body(result.path) + _pack_stat(*result.stat)
     return b""
 
 
 def _failure(code: int) -> bytes:
-    return _MULTI_HEADER.pack(-1, False, code) + _INT.pack(code)
+    return _pack_multi_header(-1, False, code) + _pack_int(code)
 
 
 def multi_body(opcodes: Sequence[int], results: Sequence[OpResult]) -> Job[bytes]:
@@ -358,19 +369,20 @@ def multi_body(opcodes: Sequence[int], results: Sequence[OpResult]) -> Job[bytes
     The last result of a failed multi is an error (see `Outcome`).
     """
     failed = bool(results) and results[-1].code != 0
-    body = bytearray()
+    parts: list[bytes] = []
     for at, opcode in enumerate(opcodes):
         if failed:
-            body += _failure(results[at].code)
+            parts.append(_failure(results[at].code))
         else:
             kind = _CREATE2 if opcode in _CREATES_WITH_STAT else opcode
-            body += _MULTI_HEADER.pack(kind, False, 0) + write_body(opcode, results[at])
+            parts.append(_pack_multi_header(kind, False, 0) + write_body(opcode, results[at]))
         if (at + 1) % _SLICE_RESULTS == 0:
             yield
-    return bytes(body + MULTI_END)
+    parts.append(MULTI_END)
+    return b"".join(parts)
 
 
 def multi_read_result(read: GetData | GetChildren, code: int, body: bytes) -> bytes:
     """For one read of a read-only multi. MULTI_END follows the last one."""
     opcode = OpCode.GET_DATA if isinstance(read, GetData) else OpCode.GET_CHILDREN
-    return _failure(code) if code else _MULTI_HEADER.pack(opcode, False, 0) + body
+    return _failure(code) if code else _pack_multi_header(opcode, False, 0) + body

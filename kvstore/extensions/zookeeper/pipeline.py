@@ -255,7 +255,8 @@ class Pipeline(ABC):
             return
         if zxid is None:
             zxid = self._tree.revision
-        self._audit_denial(code, zxid)
+        if code:
+            self._audit_denial(code, zxid)
         self._dequeue(jute.response(self._queue[0][0], zxid, code, body))
 
     def _audit_denial(self, code: int, zxid: int) -> None:

@@ -64,14 +64,14 @@ def _exists(reader: Reader, tree: TreeView, request: messages.Exists) -> bytes:
         raise
     if request.watch:
         reader.watch(request.path, DATA)
-    return jute.stat_body(node.stat)
+    return jute.stat_body(tree.stat(request.path, node))
 
 
 def _get_data(reader: Reader, tree: TreeView, request: messages.GetData) -> bytes:
     node = tree.read(request.path, reader.identities)
     if request.watch:
         reader.watch(request.path, DATA)
-    return jute.data_body(node.data, node.stat)
+    return jute.data_body(node.data, tree.stat(request.path, node))
 
 
 def _get_children(reader: Reader, tree: TreeView, request: messages.GetChildren) -> bytes:
@@ -98,7 +98,7 @@ def list_children(reader: Reader, tree: TreeView, request: messages.GetChildren)
             yield
         parts.append(b"".join(names[at : at + _SLICE_NAMES]))
     if request.with_stat:
-        parts.append(jute.stat_body(node.stat))
+        parts.append(jute.stat_body(tree.stat(request.path, node)))
     return b"".join(parts)
 
 

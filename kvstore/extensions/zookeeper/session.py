@@ -544,10 +544,10 @@ class Session(Pipeline):
         self._store.read(execute, done, linearizable=synced, short=True)
 
     def _execute_reads(self, tree: TreeView) -> None:
-        queue, clock = self._queue, self._member.clock
-        deadline = clock() + SLICE_S
+        queue, member = self._queue, self._member
+        deadline = member.clock() + SLICE_S
         for position in range(MAX_STEP_REQUESTS):
-            if not queue or self._writing_paused or (position and clock() > deadline):
+            if not queue or self._writing_paused or (position and member.clock() > deadline):
                 return
             request = queue[0][1]
             read = READS.get(type(request))

@@ -57,6 +57,8 @@ class WatchTable[W: Hashable]:
         """Adds a watch for a client's address. Returns False if the member has no memory for it.
         Idempotent."""
         before = self.modes(watcher, path)
+        if before & mode == mode:
+            return True
         if not before:
             reservation = self._reservations.get(watcher)
             if reservation is None:

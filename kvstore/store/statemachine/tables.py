@@ -64,8 +64,6 @@ FIRST_KEY: Final = b"\x00\x01"
 
 _FLIP: Final = bytes(255 - byte for byte in range(256))
 _REVISION: Final = struct.Struct(">QQ")
-_MAIN: Final = struct.Struct(">Q")
-_MAIN_MAX: Final = (1 << 64) - 1
 _LEASE_ID: Final = struct.Struct(">q")
 _MEMBER_ID: Final = struct.Struct(">Q")
 _PLAIN: Final = struct.Struct(">QQ")
@@ -78,6 +76,8 @@ revision_key: Final = _REVISION.pack
 lease_id: Final = _LEASE_ID.pack
 member_id: Final = _MEMBER_ID.pack
 _pack_plain: Final = _PLAIN.pack
+_unpack_plain: Final = _PLAIN.unpack
+_pack_signed: Final = struct.Struct(">q").pack
 
 
 class Version:
@@ -118,7 +118,7 @@ def read_version(record_key: bytes, record: bytes) -> Version:
     """Decodes a record of `keys`."""
     at = record_key[-STAMP_BYTES:].translate(_FLIP)
     if len(record) == _PLAIN_BYTES:
-        create, version = _PLAIN.unpack(record)
+        create, version = _unpack_plain(record)
         return Version(at, create, version, 0, record_key)
     if not record:
         return Version(at, 0, 0, 0, record_key)
@@ -140,7 +140,8 @@ def lease_bytes(record: bytes) -> bytes:
 
 def ordered_key(key: bytes) -> bytes:
     """Encodes a key for `keys`, without the stamp."""
-    return key.replace(b"\x00", b"\x00\xff") + b"\x00\x00"
+    escaped = key.replace(b"\x00", b"\x00\xff") if 0 in key else key
+    return escaped + b"\x00\x00"
 
 
 def key_of(record_key: bytes) -> bytes:
@@ -160,7 +161,7 @@ def stamp_of(stored: bytes) -> bytes:
 
 def floor_of(main: int) -> bytes:
     """Returns a bound that is <= the stamps of revisions up to `main` and > all later ones."""
-    return _MAIN.pack(_MAIN_MAX - main)
+    return _pack_signed(~main)
 
 
 def range_bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:

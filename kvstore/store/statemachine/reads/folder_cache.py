@@ -44,13 +44,15 @@ def set_name(names: list[bytes], name: bytes, exists: bool) -> int:
 
 
 class _Folder:
-    __slots__ = ("cost", "is_valid", "missed", "names", "since")
+    __slots__ = ("cost", "is_valid", "missed", "names", "names_bytes", "since")
 
     def __init__(self, since: int, is_valid: Callable[[bytes], bool]) -> None:
         self.since = since
         """The first revision for which `names` is valid."""
         self.is_valid = is_valid
         self.names: list[bytes] = []
+        self.names_bytes = 0
+        """The total length of `names`."""
         self.missed: dict[bytes, bool] | None = {}
         """While the first scan runs, whether each name that has changed since then exists."""
         self.cost = 0
@@ -60,7 +62,10 @@ class _Folder:
         if self.missed is not None:
             self.missed[name] = exists
             return len(name) + _NAME_BYTES
-        return set_name(self.names, name, exists and self.is_valid(name))
+        count = len(self.names)
+        growth = set_name(self.names, name, exists and self.is_valid(name))
+        self.names_bytes += (len(self.names) - count) * (4 + len(name))
+        return growth
 
 
 def _cost(folder: _Folder) -> int:
@@ -107,7 +112,7 @@ class FolderCache:
         if folder is not None and folder.missed is None:
             if folder.since <= revision <= self._revision:
                 self._folders.touch(prefix)
-                return list(folder.names) if may_keep(sum(map(len, folder.names))) else []
+                return list(folder.names) if may_keep(folder.names_bytes) else []
             folder = None
         elif revision != self._revision:
             folder = None
@@ -135,9 +140,10 @@ class FolderCache:
         if missed is not None:
             folder.missed = None
             folder.names = list(names)
+            folder.names_bytes = size = sum(map(len, names))
             for name, exists in missed.items():
                 folder.change(name, exists)
-            self._charge(folder, sum(map(len, names)) + _NAME_BYTES * len(names))
+            self._charge(folder, size + _NAME_BYTES * len(names))
 
     def _charge(self, folder: _Folder, size: int) -> None:
         folder.cost += size

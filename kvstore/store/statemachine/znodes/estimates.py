@@ -54,6 +54,8 @@ class WriteEstimator:
         self._acl_bytes: dict[str, int] = {}
         self._data_bytes: dict[str, int] = {}
         """The largest sizes that a node has in the store or gets from the writes."""
+        self._in_memory: set[str] = set()
+        """The paths for which `is_cached` was found to hold."""
         self._work_bytes = 0
 
     def estimate(self, writes: Sequence[Sequence[Operation]]) -> Job[Estimate]:
@@ -93,8 +95,13 @@ class WriteEstimator:
 
     def _read(self, path: str, *, needs_data: bool) -> None:
         """Looks up a node, unless applying the operation will not read it from the store."""
+        if not needs_data and (path in self._in_memory or path in BUILT_IN):
+            return
         found = self._keys.find(path)
-        if found is None or (not needs_data and (path in BUILT_IN or self._is_cached(found.node))):
+        if found is None:
+            return
+        if not needs_data and self._is_cached(found.node):
+            self._in_memory.add(path)
             return
         stored = self._peek((found.node,))
         if stored is None:
@@ -105,8 +112,10 @@ class WriteEstimator:
             self._note(path, len(node.data or b""), self._size_of(node.acl))
 
     def _note(self, path: str, data_bytes: int, acl_bytes: int) -> None:
-        self._data_bytes[path] = max(self._data_bytes.get(path, 0), data_bytes)
-        self._acl_bytes[path] = max(self._acl_bytes.get(path, 0), acl_bytes)
+        if data_bytes > self._data_bytes.get(path, 0):
+            self._data_bytes[path] = data_bytes
+        if acl_bytes > self._acl_bytes.get(path, 0):
+            self._acl_bytes[path] = acl_bytes
 
     def _size_of(self, acl: tuple[Acl, ...]) -> int:
         """Returns the stored size of an ACL, in which `auth` stands for all identities."""

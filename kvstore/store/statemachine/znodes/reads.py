@@ -45,12 +45,14 @@ from kvstore.store.statemachine.znodes.types import (
     NodeEvent,
     Perm,
     SessionRecord,
+    Stat,
     Znode,
     ZnodeError,
 )
 
 _SLICE_NODES: Final = 128
 _SLICE_NAMES: Final = 2048
+_READ: Final = int(Perm.READ)
 
 
 def select_changes(
@@ -120,7 +122,7 @@ class TreeView:
         self._keys = shared_keys(prefix)
         self._acls: dict[tuple[str, bytes], tuple[Acl, ...]] = {}
         self.work = 0
-        """The bytes that `get` has read, or their equivalent. It only decides when to yield."""
+        """The bytes of the nodes read, or their equivalent. It only decides when to yield."""
 
     @property
     def revision(self) -> int:
@@ -129,27 +131,27 @@ class TreeView:
 
     def get(self, path: str) -> Znode | None:
         """Returns a node, or None. It checks no ACL."""
-        path = path or "/"
-        node = self._node(path)
-        if node is None:
-            return None
-        self.work += len(node.data or b"") + ACL_ENTRY_WORK * len(node.acl)
-        return Znode(node.data, stat_of(node, self._counters(path)), node.acl)
+        node = self._node(path or "/")
+        return None if node is None else Znode(node.data, self.stat(path, node), node.acl)
 
-    def read(self, path: str, identities: Sequence[Identity], perms: int = Perm.READ) -> Znode:
-        """Returns a node. Raises ZnodeError: NO_NODE, or NO_AUTH without any of `perms`."""
-        node = self.get(path)
+    def read(self, path: str, identities: Sequence[Identity], perms: int = _READ) -> NodeRecord:
+        """Returns a node without its child counters, which take another lookup. Raises ZnodeError:
+        NO_NODE, or NO_AUTH without any of `perms`."""
+        node = self._node(path or "/")
         if node is None:
             raise ZnodeError(Code.NO_NODE)
         require(node.acl, perms, identities)
         return node
 
+    def stat(self, path: str, node: NodeRecord) -> Stat:
+        """Returns the `Stat` of a node that `read` has returned."""
+        return stat_of(node, self._counters(path or "/"))
+
     def read_acl(self, path: str, identities: Sequence[Identity]) -> Znode:
         """Like `read`, for getACL: ADMIN also suffices, and without it digests are masked."""
         node = self.read(path, identities, Perm.READ | Perm.ADMIN)
-        if permits(node.acl, Perm.ADMIN, identities):
-            return node
-        return node._replace(acl=masked(node.acl))
+        acl = node.acl if permits(node.acl, Perm.ADMIN, identities) else masked(node.acl)
+        return Znode(node.data, self.stat(path, node), acl)
 
     def export(self, path: str) -> Import | None:
         """Returns the operation that recreates a node; None if it is absent or ephemeral."""
@@ -273,10 +275,15 @@ class TreeView:
         return self._view.previous(key, self._view.revision)
 
     def _node(self, path: str) -> NodeRecord | None:
-        return read_node(path, self._stored(self._keys.node(path))) if is_valid(path) else None
+        keys = self._keys.find(path)
+        node = None if keys is None else read_node(path, self._stored(keys.node))
+        if node is not None:
+            self.work += len(node.data or b"") + ACL_ENTRY_WORK * len(node.acl)
+        return node
 
     def _counters(self, path: str) -> Counters:
-        return read_counters(path, self._stored(self._keys.counters(path)))
+        keys = self._keys.find(path)
+        return read_counters(path, None if keys is None else self._stored(keys.counters))
 
 
 def _is_valid_name(name: bytes) -> bool:

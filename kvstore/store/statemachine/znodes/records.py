@@ -11,6 +11,7 @@ from typing import Any, Final, cast
 
 import msgpack
 
+from kvstore.base.protobuf_wire import read_varint
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX
 from kvstore.store.statemachine.znodes.types import OPEN_ACL, READ_ACL, Acl, SessionRecord, Stat
@@ -33,6 +34,16 @@ _COUNTERS: Final = struct.Struct(">4sii")
 _SESSION: Final = struct.Struct(">4si")
 _pack_node: Final = _NODE.pack
 _pack_counters: Final = _COUNTERS.pack
+_unpack_node: Final = _NODE.unpack_from
+_unpack_counters: Final = _COUNTERS.unpack
+_NODE_BYTES: Final = _NODE.size
+_COUNTERS_BYTES: Final = _COUNTERS.size
+# The tags of the fields of a KeyValue.
+_KEY_TAG: Final = 0x0A
+_CREATE_TAG: Final = 0x10
+_MOD_TAG: Final = 0x18
+_VERSION_TAG: Final = 0x20
+_VALUE_TAG: Final = 0x2A
 _THIS_REVISION: Final = -1
 """The stored mzxid of a put that changed the data."""
 new_tuple: Final[Any] = tuple.__new__
@@ -89,6 +100,32 @@ class Counters:
         """The revision of the last change; 0 if there was none."""
 
 
+class _Pair:
+    """A stored KeyValue without its key and lease. Protobuf takes several times as long to allocate
+    a message and to look up its fields by name."""
+
+    __slots__ = ("create_revision", "mod_revision", "value", "version")
+
+    def __init__(self, stored: bytes) -> None:
+        self.create_revision = self.mod_revision = self.version = 0
+        self.value = b""
+        at, end = 0, len(stored)
+        while at < end:
+            tag = stored[at]
+            number, at = read_varint(stored, at + 1, end)
+            if tag == _KEY_TAG:
+                at += number
+            elif tag == _CREATE_TAG:
+                self.create_revision = number
+            elif tag == _MOD_TAG:
+                self.mod_revision = number
+            elif tag == _VERSION_TAG:
+                self.version = number
+            elif tag == _VALUE_TAG:
+                self.value = stored[at : at + number]
+                at += number
+
+
 def int32(value: int) -> int:
     """Wraps a number as Java's `int` does."""
     return (value + 0x80000000 & 0xFFFFFFFF) - 0x80000000
@@ -136,7 +173,7 @@ def node_value(node: NodeRecord, zxid: int) -> bytes:
         node.owner,
         len(acl),
     )
-    return b"".join((header, acl, node.data or b""))
+    return header + acl + (node.data or b"")
 
 
 def read_node(path: str, stored: bytes | None) -> NodeRecord | None:
@@ -148,22 +185,23 @@ def read_node(path: str, stored: bytes | None) -> NodeRecord | None:
         if path == "/zookeeper/config":
             node.acl, node.aversion = READ_ACL, -1
         return node
-    pair = KeyValue.FromString(stored)
-    value: bytes = pair.value
-    node = NodeRecord(value, OPEN_ACL, 0 if path in BUILT_IN else pair.create_revision, 0)
+    pair, is_built_in = _Pair(stored), path in BUILT_IN
+    value = pair.value
+    node = NodeRecord(value, OPEN_ACL, 0 if is_built_in else pair.create_revision, 0)
     node.mzxid = pair.mod_revision
-    if len(value) < _NODE.size or not value.startswith(_MAGIC):
+    if len(value) < _NODE_BYTES or not value.startswith(_MAGIC):
         node.version = int32(pair.version - 1)
         return node
-    _, kind, null, mzxid, ctime, mtime, version, aversion, owner, size = _NODE.unpack_from(value)
+    header: tuple[bytes, int, bool, int, int, int, int, int, int, int] = _unpack_node(value)
+    _, kind, null, mzxid, ctime, mtime, version, aversion, owner, size = header
     node.ctime, node.mtime, node.version, node.aversion = ctime, mtime, version, aversion
-    if path not in BUILT_IN:
+    if not is_built_in:
         node.kind, node.owner = kind, owner
     if mzxid != _THIS_REVISION:
         node.mzxid = mzxid
     if size:
-        node.acl = _read_acl(value[_NODE.size : _NODE.size + size])
-    node.data = None if null else value[_NODE.size + size :]
+        node.acl = _read_acl(value[_NODE_BYTES : _NODE_BYTES + size])
+    node.data = None if null else value[_NODE_BYTES + size :]
     return node
 
 
@@ -188,10 +226,10 @@ def counters_value(counters: Counters) -> bytes:
 def read_counters(path: str, stored: bytes | None) -> Counters:
     """Like `read_node`, for child counters."""
     if stored is not None:
-        pair = KeyValue.FromString(stored)
-        value: bytes = pair.value
-        if len(value) == _COUNTERS.size and value.startswith(_MAGIC):
-            _, sequence, children = _COUNTERS.unpack(value)
+        pair = _Pair(stored)
+        if len(pair.value) == _COUNTERS_BYTES and pair.value.startswith(_MAGIC):
+            fields: tuple[bytes, int, int] = _unpack_counters(pair.value)
+            _, sequence, children = fields
             return Counters(sequence, max(children, 0), pair.mod_revision)
     return Counters(0, BUILT_IN.get(path, 0), 0)
 

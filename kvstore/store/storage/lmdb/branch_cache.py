@@ -1,7 +1,8 @@
 """Verifies the path to a key, and keeps the branch pages that are used often decoded.
 
 Decoding a page takes as long as many searches of its bytes. Under a load of writes, most branch
-pages are replaced after a few searches, so a page is decoded only when it has had more.
+pages are replaced after a few searches, so a page is decoded only when it has had more. It is then
+verified against a copy that matched its checksum, because comparing is faster than hashing.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import Final
 
-from kvstore.store.storage.lmdb.page_checksums import PageChecksums, checksum
+from kvstore.store.storage.lmdb.page_checksums import PageChecksums
 from kvstore.store.storage.lmdb.page_format import Tree
 
 Leaf = tuple[int, bytes, bytes | None]
@@ -18,22 +19,24 @@ there is one. The page is 0 in an empty tree."""
 
 _NO_MEMORY: Final = memoryview(b"")
 _PAGES_MAX: Final = 1024
-"""Enough for the index of several million keys, in about 10 MiB."""
+"""Enough for the index of several million keys, in about 14 MiB."""
 _SEARCHES_BEFORE_DECODING: Final = 24
 
 
 class _Branch:
     """What is known of one branch page."""
 
-    __slots__ = ("checksum", "children", "keys", "memory", "searches", "written_in")
+    __slots__ = ("children", "copy", "keys", "memory", "searches", "written_in")
 
     def __init__(self) -> None:
         self.children: list[int] = []
         self.keys: list[bytes] | None = None
         """The keys that separate the children. Once they are set, so is everything else."""
         self.memory = _NO_MEMORY
-        self.checksum = self.written_in = 0
-        """Copies from `PageChecksums`, which save every read a call for each level."""
+        self.written_in = 0
+        """These are from `PageChecksums`, and save every read a call for each level."""
+        self.copy = b""
+        """The bytes that `memory` had when it was verified."""
         self.searches = 0
 
 
@@ -60,7 +63,8 @@ class BranchCache:
                 self._count_search(branch, number, page)
                 number, start, end = self._format.search(page, key, start, end)
                 continue
-            if checksum(branch.memory) != branch.checksum or branch.written_in > transaction:
+            # The sizes are equal, and `==` would compare a memoryview item by item.
+            if not branch.copy.startswith(branch.memory) or branch.written_in > transaction:
                 self._checksums.reject(number, transaction)
             index = bisect_right(keys, key)
             number = branch.children[index]
@@ -96,5 +100,6 @@ class BranchCache:
         branch.searches += 1
         if branch.searches >= _SEARCHES_BEFORE_DECODING:
             branch.children = branch.children or self._format.children(page)
-            branch.memory, branch.checksum, branch.written_in = self._checksums.entry(number)
+            branch.memory, _, branch.written_in = self._checksums.entry(number)
+            branch.copy = page
             branch.keys = self._format.keys(page)

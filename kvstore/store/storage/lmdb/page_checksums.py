@@ -17,7 +17,7 @@ from xxhash import xxh3_64_intdigest
 from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.lmdb.page_format import PageFormat
 
-checksum: Final = xxh3_64_intdigest
+_checksum: Final = xxh3_64_intdigest
 _MAPPED_PAGES_MAX: Final = 4096
 """More pages are read from the file, which lets other threads run and keeps them out of the
 process's resident size."""
@@ -50,7 +50,7 @@ class PageChecksums:
     def verify(self, number: int, transaction: int) -> None:
         """Verifies that a page is as it was after `transaction`."""
         start = number * self._page_bytes
-        found = checksum(self.memory[start : start + self._page_bytes])
+        found = _checksum(self.memory[start : start + self._page_bytes])
         if found != self._checksums[number] or self._written_in[number] > transaction:
             self.reject(number, transaction)
 
@@ -58,7 +58,7 @@ class PageChecksums:
         """Returns a copy of a page, after verifying it."""
         memory, expected, written_in = self.entry(number)
         page = memory.tobytes()
-        if checksum(page) != expected or written_in > transaction:
+        if _checksum(page) != expected or written_in > transaction:
             self.reject(number, transaction)
         return page
 
@@ -103,7 +103,7 @@ class PageChecksums:
             memory = self.memory if is_mapped else self._read(first, run[-1])
             for number in run:
                 start = (number - first) * size
-                yield number, checksum(memory[start : start + size])
+                yield number, _checksum(memory[start : start + size])
 
     def _read(self, first: int, last: int) -> memoryview:
         """Returns pages of the file. Any that are missing then fail their verification."""

@@ -321,7 +321,7 @@ def test_a_small_entry_cannot_store_unlimited_bytes() -> None:
     assert [outcome.code for outcome in outcomes] == [Code.OK] * 17
     with bench.tree() as tree:
         node = tree.read("/data", ())
-        assert (node.stat.aversion, node.data) == (17, bytes(10**6))
+        assert (tree.stat("/data", node).aversion, node.data) == (17, bytes(10**6))
 
 
 @pytest.mark.patches
