@@ -275,15 +275,13 @@ class TreeView:
         return self._view.previous(key, self._view.revision)
 
     def _node(self, path: str) -> NodeRecord | None:
-        keys = self._keys.find(path)
-        node = None if keys is None else read_node(path, self._stored(keys.node))
+        node = read_node(path, self._stored(self._keys.node(path))) if is_valid(path) else None
         if node is not None:
             self.work += len(node.data or b"") + ACL_ENTRY_WORK * len(node.acl)
         return node
 
     def _counters(self, path: str) -> Counters:
-        keys = self._keys.find(path)
-        return read_counters(path, None if keys is None else self._stored(keys.counters))
+        return read_counters(path, self._stored(self._keys.counters(path)))
 
 
 def _is_valid_name(name: bytes) -> bool:

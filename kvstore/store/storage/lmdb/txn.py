@@ -86,6 +86,22 @@ def stat_bytes(stat: Any) -> int:
     return int(stat["psize"] * (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"]))
 
 
+class _Gap:
+    """A range of keys in which a search of verified pages has found no record."""
+
+    __slots__ = ("_start", "_stop", "_table")
+
+    def __init__(self, table: LmdbTable, start: bytes, stop: bytes) -> None:
+        self._table = table
+        self._start = start
+        self._stop = stop
+
+    def covers(self, table: LmdbTable, start: bytes, stop: bytes | None) -> bool:
+        if table is not self._table or stop is None:
+            return False
+        return stop <= self._stop and start >= self._start
+
+
 class LmdbReadTxn:
     """A consistent view of the store; implements `store.ReadTxn`."""
 
@@ -93,6 +109,7 @@ class LmdbReadTxn:
         "_copied",
         "_cursors",
         "_fail",
+        "_gap",
         "_get",
         "_tables",
         "_trusts_keys",
@@ -111,12 +128,15 @@ class LmdbReadTxn:
         trusts_keys: bool = False,
     ) -> None:
         """With `trusts_keys`, a page that has not changed cannot have a corrupt key, so a search
-        need not verify the record before the one that it finds."""
+        need not verify the record before the one that it finds. It is only for read
+        transactions."""
         self.raw = raw
         """The underlying LMDB transaction, used for copying the store."""
         self.pages = pages
         """The pages of the commit that this transaction began with; None in a read-only store."""
         self._trusts_keys = trusts_keys
+        self._gap: _Gap | None = None
+        """The last gap that `seek` has found. Searches for similar keys often fall into it."""
         self._copied: CopiedLeaves | None = None
         self._verified_tables: set[str] = set()
         """The databases whose records were verified after LMDB read them, which it does once."""
@@ -175,22 +195,27 @@ class LmdbReadTxn:
         spec = self._tables[table]
         if len(key) > KEY_BYTES_MAX:
             return next(self.scan(table, key, stop), None)
+        if self._gap is not None and self._gap.covers(spec, key, stop):
+            return None
         try:
             if self._trusts_keys:
                 # A cursor that was used before would first look at its leaf, which is not verified.
-                item = _find(spec, spec.seed, self.raw.cursor(spec.root), key, stop)
+                found, stored = _find(spec, spec.seed, self.raw.cursor(spec.root), key, stop)
             else:
-                item = _check_around(spec, spec.seed, self._cursor(spec), key)
+                found, stored = _check_around(spec, spec.seed, self._cursor(spec), key)
         except lmdb.Error as error:
             self._fail(f"reading table {table}", error)
-        if item is not None:
-            found, stored = item
+        if stored:
             if len(found) > KEY_BYTES_MAX:
                 return next(self.scan(table, key, stop), None)
             if stop is None or found < stop:
                 self.verify_pages(table, key, found)
                 return found, stored[:_PAYLOAD_END]
-        self.verify_pages(table, key, stop)
+        leaf_end = self.verify_pages(table, key, stop)[2]
+        if self._trusts_keys:
+            # The next record may be on a later leaf, which has not been verified.
+            gap_end = found if leaf_end is None or found < leaf_end else leaf_end
+            self._gap = _Gap(spec, key, gap_end)
         return None
 
     def seek_last(self, table: str, below: bytes | None = None) -> tuple[bytes, bytes] | None:
@@ -613,9 +638,9 @@ class _Databases:
         return stored[:_PAYLOAD_END]
 
     def at_or_after(self, tail: bool, key: bytes) -> tuple[bytes, bytes] | None:
-        item = _check_around(self._spec, self._choose(tail)[1], self._cursor(tail), key)
-        self._verify_pages(tail, key, None if item is None else item[0])
-        return None if item is None else (item[0], item[1][:_PAYLOAD_END])
+        found, stored = _check_around(self._spec, self._choose(tail)[1], self._cursor(tail), key)
+        self._verify_pages(tail, key, found if stored else None)
+        return (found, stored[:_PAYLOAD_END]) if stored else None
 
     def records(self, start: bytes, count: int) -> tuple[list[bytes], list[bytes]]:
         cursor = self._tail_cursor
@@ -677,23 +702,26 @@ def _check_long(spec: LmdbTable, key: bytes) -> None:
 
 def _find(
     spec: LmdbTable, seed: int, cursor: Any, key: bytes, stop: bytes | None
-) -> tuple[bytes, bytes] | None:
-    """Returns the first raw record from `key` up to `stop`, after verifying it."""
-    if not cursor.set_range(key) or (stop is not None and cursor.key() >= stop):
-        return None
-    pair: tuple[bytes, bytes] = cursor.item()  # The compiled build can unpack this unchecked.
-    found, stored = pair
-    if _extend(seed, found + stored) != RESIDUE:
+) -> tuple[bytes, bytes]:
+    """Returns the first raw record from `key` up to `stop`, after verifying it.
+
+    If there is none, the value is empty, and the key is where the range without records ends.
+    """
+    if not cursor.set_range(key):
+        return _AFTER_ALL_KEYS, b""
+    found: bytes = cursor.key()
+    if stop is not None and found >= stop:
+        return found, b""
+    stored: bytes = cursor.value()
+    if not stored or _extend(seed, found + stored) != RESIDUE:
         _raise_corrupt(spec, found)
     if found < key:
         _raise_out_of_order(spec, found)
-    return pair
+    return found, stored
 
 
-def _check_around(
-    spec: LmdbTable, seed: int, cursor: Any, key: bytes
-) -> tuple[bytes, bytes] | None:
-    """Returns the first raw record at or after `key`, verifying it and its predecessor.
+def _check_around(spec: LmdbTable, seed: int, cursor: Any, key: bytes) -> tuple[bytes, bytes]:
+    """Like `_find` without a `stop`, but also verifies the record's predecessor.
 
     A record's checksum cannot reveal records that a search missed. A corrupt key in a leaf or
     branch page misdirects the search, which then ends next to the corrupt record or between two
@@ -704,8 +732,8 @@ def _check_around(
     The cursor is left at the predecessor, or without a position if there is none.
     """
     item = _find(spec, seed, cursor, key, None)
-    if cursor.last() if item is None else cursor.prev():
-        pair: tuple[bytes, bytes] = cursor.item()
+    if cursor.prev() if item[1] else cursor.last():
+        pair: tuple[bytes, bytes] = cursor.item()  # The compiled build can unpack this unchecked.
         found, stored = pair
         if _extend(seed, found + stored) != RESIDUE:
             _raise_corrupt(spec, found)
@@ -725,8 +753,8 @@ def _verified_key(spec: LmdbTable, cursor: Any) -> bytes:
 
 def _check_miss(spec: LmdbTable, seed: int, cursor: Any, key: bytes) -> None:
     """Confirms that a key is absent, with a second search that verifies its neighbors."""
-    item = _check_around(spec, seed, cursor, key)
-    if item is not None and item[0] == key:
+    found, stored = _check_around(spec, seed, cursor, key)
+    if stored and found == key:
         _raise_out_of_order(spec, key)
 
 

@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
-from itertools import islice
+from itertools import islice, pairwise
 from pathlib import Path
 
 import lmdb
@@ -357,6 +357,45 @@ def test_a_search_does_not_depend_on_the_leaf_of_the_last_one(tmp_path: Path) ->
                 assert txn.seek(TABLE, first, first + b"\0") == (first, case.model[first])
             for bit in bits:
                 flip(case.path, bit)
+
+
+def test_a_search_that_finds_nothing_hides_no_record_from_later_ones(tmp_path: Path) -> None:
+    """The key at which it ends can be on the next leaf, which it does not verify."""
+    case = Case(tmp_path / "store.mdb")
+    with closing(case.store):
+        for before, key in pairwise(sorted(case.model)[:40]):
+            record = key, case.model[key]
+            with closing(case.store.read()) as txn:
+                assert txn.seek(TABLE, before + b"\0", key) is None
+                assert txn.seek(TABLE, before + b"\1", key) is None
+                assert txn.seek(TABLE, before, key) == (before, case.model[before])
+                assert txn.seek(TABLE, before + b"\0", key + b"\0") == record
+                assert txn.seek(TABLE, before + b"\0") == record
+                assert txn.seek("other", b"counter", b"d") is not None
+            data = case.path.read_bytes()
+            starts = [each.start() for each in re.finditer(key, data)]
+            bits = [8 * at + 6 for at in starts if data[at - at % PAGE_BYTES + 10] == LEAF]
+            for bit in bits:
+                flip(case.path, bit)  # The key now sorts last.
+            with closing(case.store.read()) as txn, suppress(StoreCorruptError):
+                assert txn.seek(TABLE, before + b"\0", before + b"\1") is None
+                assert txn.seek(TABLE, key, key + b"\0") == record
+            for bit in bits:
+                flip(case.path, bit)
+
+
+def test_a_branch_page_that_changes_after_many_searches_is_noticed(tmp_path: Path) -> None:
+    case = Case(tmp_path / "store.mdb")
+    key = min(case.model)
+    with closing(case.store), closing(case.store.read()) as txn:
+        for _ in range(100):
+            assert txn.get(TABLE, key) == case.model[key]
+        data = case.path.read_bytes()
+        for page in range(2 * PAGE_BYTES, len(data), PAGE_BYTES):
+            if data[page + 10] == BRANCH:
+                flip(case.path, 8 * (page + 8))  # LMDB ignores this field.
+        with pytest.raises(StoreCorruptError, match="page checksum mismatch"):
+            txn.get(TABLE, key)
 
 
 @pytest.mark.patches
