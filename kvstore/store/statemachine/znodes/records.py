@@ -111,8 +111,11 @@ class _Pair:
         self.value = b""
         at, end = 0, len(stored)
         while at < end:
-            tag = stored[at]
-            number, at = read_varint(stored, at + 1, end)
+            tag, number = stored[at], stored[at + 1]
+            if number < 0x80:
+                at += 2
+            else:
+                number, at = read_varint(stored, at + 1, end)
             if tag == _KEY_TAG:
                 at += number
             elif tag == _CREATE_TAG:

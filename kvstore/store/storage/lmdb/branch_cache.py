@@ -8,7 +8,6 @@ verified against a copy that matched its checksum, because comparing is faster t
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable
 from typing import Final
 
 from kvstore.store.storage.lmdb.page_checksums import PageChecksums
@@ -27,7 +26,7 @@ _SEARCHES_BEFORE_DECODING: Final = 24
 class _Branch:
     """What is known of one branch page."""
 
-    __slots__ = ("children", "keys", "matches", "memory", "searches", "written_in")
+    __slots__ = ("children", "copy", "keys", "memory", "searches", "written_in")
 
     def __init__(self) -> None:
         self.children: list[int] = []
@@ -36,8 +35,8 @@ class _Branch:
         self.memory = _NO_MEMORY
         self.written_in = 0
         """These are from `PageChecksums`, and save every read a call for each level."""
-        self.matches: Callable[[memoryview], bool] = b"".startswith
-        """Compares `memory` with its verified copy. `==` would compare them item by item."""
+        self.copy = b""
+        """The bytes that `memory` had when it was verified."""
         self.searches = 0
 
 
@@ -64,7 +63,8 @@ class BranchCache:
                 self._count_search(branch, number, page)
                 number, start, end = self._format.search(page, key, start, end)
                 continue
-            if not branch.matches(branch.memory) or branch.written_in > transaction:
+            # The sizes are equal, and `==` would compare a memoryview item by item.
+            if not branch.copy.startswith(branch.memory) or branch.written_in > transaction:
                 self._checksums.reject(number, transaction)
             index = bisect_right(keys, key)
             number = branch.children[index]
@@ -101,5 +101,5 @@ class BranchCache:
         if branch.searches >= _SEARCHES_BEFORE_DECODING:
             branch.children = branch.children or self._format.children(page)
             branch.memory, _, branch.written_in = self._checksums.entry(number)
-            branch.matches = page.startswith
+            branch.copy = page
             branch.keys = self._format.keys(page)
