@@ -28,7 +28,7 @@ this size."""
 NOTICE_DELAY_S = 0.002
 """How long a commit notice waits for the next append, during a burst of writes."""
 PROMPT_NOTICES_S = 0.02
-"""How long notices are sent at once after one has waited in vain."""
+"""How long notices are sent at once after two in a row have waited in vain."""
 
 LEARNER_FAN_OUT = 10
 """The fan-out of the learner relay tree, for the leader and for each learner."""

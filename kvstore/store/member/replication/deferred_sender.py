@@ -14,8 +14,8 @@ Rules:
 3. Appends to a follower are sent in the order in which Raft produced them.
 
 During a burst of writes, the next append also tells a follower what is committed. A commit notice
-therefore waits `NOTICE_DELAY_S` for it, except under rule 2. If it waits in vain, the writer may be
-waiting for that follower's watchers, so the following notices are sent at once.
+therefore waits `NOTICE_DELAY_S` for it, except under rule 2. If two in a row wait in vain, the
+writer may be waiting for that follower's watchers, so the following notices are sent at once.
 """
 
 from __future__ import annotations
@@ -108,6 +108,8 @@ class _Follower:
         """The timer that releases those two."""
         self.notice: CommitNotice | None = None
         self.notice_timer: asyncio.TimerHandle | None = None
+        self.has_waited_in_vain = False
+        """Whether the last deferred notice was not replaced by an append."""
         self.prompt_notices_until = _NEVER
         self.append_at = _NEVER
         self.round_at = _NEVER
@@ -195,7 +197,8 @@ class DeferredSender:
         if has_append:
             follower.is_in_burst = now - follower.append_at <= DEFERRED_SEND_DELAY_S
             follower.append_at = now
-            follower.take_notice()
+            if follower.take_notice() is not None:
+                follower.has_waited_in_vain = False
         if len(messages) == 1 and self._defer(follower, messages[0], now):
             return
         if has_append and follower.appends is not None:
@@ -264,7 +267,9 @@ class DeferredSender:
 
     def _release_notice(self, peer_id: int) -> None:
         follower = self._followers[peer_id]
-        follower.prompt_notices_until = self._loop.time() + PROMPT_NOTICES_S
+        if follower.has_waited_in_vain:
+            follower.prompt_notices_until = self._loop.time() + PROMPT_NOTICES_S
+        follower.has_waited_in_vain = True
         if (notice := follower.take_notice()) is not None:
             self._send(peer_id, [notice])
 

@@ -256,6 +256,19 @@ def test_writer_that_waits_for_a_followers_event_is_rarely_delayed() -> None:
     assert 4 <= delays <= 6
 
 
+def test_single_pauses_of_a_writer_do_not_end_the_deferral_of_notices() -> None:
+    leader = Leader()
+    for _ in range(3):
+        leader.write()
+        leader.commit(QUICK)
+        assert leader.last not in leader.notices(QUICK)
+        leader.loop.run(NOTICE_DELAY_S)
+        assert leader.last in leader.notices(QUICK)
+        leader.write()
+        leader.commit(QUICK)
+        assert leader.last not in leader.notices(QUICK)
+
+
 def test_new_term_or_voter_set_resets_the_preferred_followers() -> None:
     leader = Leader()
     leader.write()
