@@ -41,6 +41,11 @@ partial blocks at both ends, a chunk takes two throttled reads."""
 SNAPSHOT_SYNC_BYTES: Final = 8 * 1024**2
 """The sync interval while writing a snapshot, so that the WAL never waits for the whole file."""
 
+RECEIVED_WRITE_BYTES: Final = 8 * 1024**2
+RECEIVED_SYNC_BYTES: Final = 128 * 1024**2
+"""The write size and the sync interval while receiving a snapshot. The member appends no entries
+meanwhile, so it can sync less often, which lets the disk write faster."""
+
 KEY_BYTES_MAX: Final = 400
 """The maximum key length in an ordinary table, and the segment length of a long key.
 

@@ -237,8 +237,11 @@ def framed_bytes(header: SnapshotHeader, image_bytes: int, chunk_bytes: int) -> 
 class TempSnapshot:
     """A temporary snapshot file. It is removed if the `with` block exits before it is published."""
 
-    def __init__(self, disk: Disk, directory: Path, name: str, write_bytes: int) -> None:
-        """The file is written `write_bytes` at a time."""
+    def __init__(
+        self, disk: Disk, directory: Path, name: str, *, write_bytes: int, sync_bytes: int
+    ) -> None:
+        """The file is written `write_bytes` at a time, and synced after every `sync_bytes`."""
+        self._sync_bytes = sync_bytes
         make_directory(disk, directory)
         self._disk = disk
         self._path = directory / name
@@ -280,7 +283,7 @@ class TempSnapshot:
         self._position += self._filled
         self._filled = 0
         disk_point("snapshot.piece", self._temp_path)
-        if self._position - self._synced >= SNAPSHOT_SYNC_BYTES:
+        if self._position - self._synced >= self._sync_bytes:
             # Sync incrementally, so that a WAL sync never waits for a gigabyte of snapshot data.
             self._file.datasync()
             self._synced = self._position
@@ -314,7 +317,11 @@ class SnapshotWriter(TempSnapshot):
 
     def __init__(self, disk: Disk, directory: Path, header: SnapshotHeader) -> None:
         super().__init__(
-            disk, directory, snapshot_name(header.index, header.term), THROTTLED_WRITE_BYTES
+            disk,
+            directory,
+            snapshot_name(header.index, header.term),
+            write_bytes=THROTTLED_WRITE_BYTES,
+            sync_bytes=SNAPSHOT_SYNC_BYTES,
         )
         self._frames = FrameEncoder()
         self._append(self._frames.begin(header))

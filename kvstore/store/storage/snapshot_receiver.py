@@ -12,7 +12,7 @@ from pathlib import Path
 
 from kvstore.store.storage.disk import Disk, File
 from kvstore.store.storage.fault_points import disk_point
-from kvstore.store.storage.limits import SNAPSHOT_SYNC_BYTES
+from kvstore.store.storage.limits import RECEIVED_SYNC_BYTES, RECEIVED_WRITE_BYTES
 from kvstore.store.storage.snapshot import (
     FrameDecoder,
     SnapshotHeader,
@@ -33,7 +33,13 @@ class SnapshotReceiver(TempSnapshot):
         self, disk: Disk, directory: Path, store: Path | None, *, index: int, term: int
     ) -> None:
         """`store` is the path to which the image is written, if any. That file is not synced."""
-        super().__init__(disk, directory, snapshot_name(index, term), SNAPSHOT_SYNC_BYTES)
+        super().__init__(
+            disk,
+            directory,
+            snapshot_name(index, term),
+            write_bytes=RECEIVED_WRITE_BYTES,
+            sync_bytes=RECEIVED_SYNC_BYTES,
+        )
         self._store_path = store
         self._store: File | None = None
         self._store_bytes = 0
