@@ -25,7 +25,7 @@ from setuptools.errors import CompileError
 
 COMPILED = {
     "raft": "*",
-    "kvstore/base": "bounded_cache faults memory protobuf_wire timestamps",
+    "kvstore/base": "bounded_cache faults memory protobuf_wire result_meter timestamps",
     "kvstore/base/parsing": "fast_json",
     "kvstore/store/storage": "fault_points",
     "kvstore/store/storage/lmdb": "txn checksummed commit_guard commit_pages page_checksums "
@@ -44,7 +44,7 @@ COMPILED = {
     "kvstore/store/member": "results applier loop core peer_rpc callbacks stages worker "
     "log_memory observers",
     "kvstore/store/member/indexes": "indexer key_indexer key_source",
-    "kvstore/store/member/reads": "read_rounds read_jobs",
+    "kvstore/store/member/reads": "metered_read read_rounds read_jobs",
     "kvstore/store/member/replication": "deferred_sender",
     "kvstore/store/member/writes": "proposals quota_tracker",
     "kvstore/store/member/leases": "calls lessor pending_renewals stalls",

@@ -13,9 +13,9 @@ from functools import partial
 from typing import Any
 
 from kvstore import errors
-from kvstore.base.memory import MEMORY, SMALL_BYTES, Reservation
+from kvstore.base.memory import MEMORY, SMALL_BYTES
 from kvstore.base.protobuf_wire import int_field
-from kvstore.base.result_meter import ResultMeter, has_task_reservation
+from kvstore.base.result_meter import has_task_reservation
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.store.member.callbacks import Done, awaited, converted
@@ -188,28 +188,6 @@ class KeyValues:
             lambda done: self.read(start, done, linearizable=linearizable, caller=caller)
         )
 
-    def _read_metered[T](
-        self,
-        start: Reading[T],
-        done: Done[T],
-        meter: ResultMeter,
-        *,
-        linearizable: bool,
-        caller: Caller | None,
-        short: bool = False,
-        retry: bool = True,
-    ) -> None:
-        """Like `read`, on a view that reports to `meter`. See `MeteredRead`."""
-        send = partial(
-            self.read,
-            lambda view: start(view.metered(meter)),
-            caller=caller,
-            short=short,
-            retry=retry,
-        )
-        read = MeteredRead(meter, partial(send, linearizable=False), done)
-        send(read.finished, linearizable=linearizable)
-
     def read_txn(
         self,
         request: rpc_pb2.TxnRequest,
@@ -228,15 +206,9 @@ class KeyValues:
         if caller is None and has_task_reservation():  # which covers this read
             self.read(job, done, linearizable=not serializable)
             return
-        meter = _new_meter(caller, copies=2)  # the results of the operations are joined
-        self._read_metered(
-            job,
-            partial(_deliver, meter, done),
-            meter,
-            linearizable=not serializable,
-            caller=caller,
-            retry=caller is None,
-        )
+        # The results of the operations are joined, which makes a second copy.
+        read = MeteredRead(self.read, job, caller, copies=2, retry=caller is None)
+        read.send(read.releasing(done), linearizable=not serializable)
 
     def range(
         self, request: rpc_pb2.RangeRequest, done: Done[ReadResult], caller: Caller | None = None
@@ -251,15 +223,9 @@ class KeyValues:
             start = partial(_read_range, request, None, 0)
             self.read(start, deliver, linearizable=linearizable, short=short)
             return
-        meter = _new_meter(caller, _DECODED_COPIES)
-        self._read_metered(
-            partial(_read_range, request, caller, 0),
-            partial(_deliver, meter, deliver),
-            meter,
-            linearizable=linearizable,
-            caller=caller,
-            short=short,
-        )
+        start = partial(_read_range, request, caller, 0)
+        read = MeteredRead(self.read, start, caller, copies=_DECODED_COPIES, short=short)
+        read.send(read.releasing(deliver), linearizable=linearizable)
 
     def range_response(
         self, request: rpc_pb2.RangeRequest, done: Done[bytes], caller: Caller | None = None
@@ -296,8 +262,8 @@ class KeyValues:
         caller: Caller | None,
         linearizable: bool,
     ) -> None:
-        meter = _new_meter(caller)
-        deliver = partial(_deliver, meter, done)
+        read = MeteredRead(self.read, partial(_read_range, request, caller, 0), caller, retry=False)
+        deliver = read.releasing(done)
 
         def assemble(page: _Page | None, error: EtcdError | None) -> None:
             if page is None:
@@ -311,14 +277,7 @@ class KeyValues:
                 parts.insert(0, self._member.header(revision))
                 self._join_in_thread(parts, deliver)
 
-        self._read_metered(
-            partial(_read_range, request, caller, 0),
-            assemble,
-            meter,
-            linearizable=linearizable,
-            caller=caller,
-            retry=False,
-        )
+        read.send(assemble, linearizable=linearizable)
 
     def _join_in_thread(self, parts: list[bytes], done: Done[bytes]) -> None:
         """Joins a large response, which at 200 MB would block the event loop for 0.1 s.
@@ -407,18 +366,6 @@ class ElectionRetry:
                 loop.call_soon(self.start)
                 return
         self._done(value, error)
-
-
-def _new_meter(caller: Caller | None, copies: int = 1) -> ResultMeter:
-    return ResultMeter(Reservation(MEMORY.responses, caller.peer if caller else ""), copies)
-
-
-def _deliver[T](
-    meter: ResultMeter, done: Done[T], result: T | None, error: EtcdError | None
-) -> None:
-    """Completes a read, and releases its memory after the receiver has charged it."""
-    done(result, error)
-    meter.reservation.release()
 
 
 def _read_range(

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
+from kvstore.base.memory import MEMORY, Reservation
 from kvstore.base.result_meter import ResultMeter, task_reservation
 from kvstore.errors import STOPPED, EtcdError, detach
 from kvstore.store.member.callbacks import Done
 from kvstore.store.member.reads.read_jobs import Caller, Reading
 from kvstore.store.member.roles import StateReader
+from kvstore.store.statemachine import Job, StateView
 
 
 async def read_metered[T](
@@ -32,37 +35,73 @@ async def read_metered[T](
 
 
 class MeteredRead:
-    """The callback form of `read_metered`: one read that reports to `meter`.
+    """The callback form of `read_metered`: one read, and the memory of its result.
 
-    `repeat` runs it again after a wait for memory. That needs no confirmation of the leader,
-    because it sees a later state. The meter's owner releases it once the result is gone.
+    After a wait for memory, it runs again. That needs no confirmation of the leader, because it
+    sees a later state.
     """
 
-    __slots__ = ("_done", "_meter", "_repeat", "_task")
-
     def __init__(
-        self, meter: ResultMeter, repeat: Callable[[Done[Any]], None], done: Done[Any]
+        self,
+        read: Callable[..., None],
+        start: Reading[Any],
+        caller: Caller | None,
+        *,
+        copies: int = 1,
+        short: bool = False,
+        retry: bool = True,
     ) -> None:
-        self._meter = meter
-        self._repeat = repeat
-        self._done = done
+        """`read` is `KeyValues.read`, which explains `caller`, `short` and `retry`."""
+        self._read = read
+        self._start = start
+        self._caller = caller
+        self._short = short
+        self._retry = retry
+        client = "" if caller is None else caller.peer
+        self._meter = ResultMeter(Reservation(MEMORY.responses, client), copies)
         self._task: asyncio.Task[None] | None = None
 
-    def finished(self, result: Any, error: EtcdError | None) -> None:
-        """Receives the outcome of a run."""
-        if error is None and self._meter.is_measuring:
-            self._meter.reservation.release()
-            self._task = asyncio.get_running_loop().create_task(self._meter.wait())
-            self._task.add_done_callback(self._waited)
-        else:
-            self._done(result, error)
+    def send(self, done: Done[Any], *, linearizable: bool) -> None:
+        """Runs the read. Its result must reach a callback from `releasing`."""
 
-    def _waited(self, task: asyncio.Task[None]) -> None:
+        def start(view: StateView) -> Job[Any]:
+            return self._start(view.metered(self._meter))
+
+        def finished(result: Any, error: EtcdError | None) -> None:
+            if error is None and self._meter.is_measuring:
+                self._wait_for_memory(done)
+            else:
+                done(result, error)
+
+        self._read(
+            start,
+            finished,
+            linearizable=linearizable,
+            caller=self._caller,
+            short=self._short,
+            retry=self._retry,
+        )
+
+    def releasing[T](self, done: Done[T]) -> Done[T]:
+        """Returns a callback that releases the memory after `done` has charged the result."""
+
+        def deliver(result: T | None, error: EtcdError | None) -> None:
+            done(result, error)
+            self._meter.reservation.release()
+
+        return deliver
+
+    def _wait_for_memory(self, done: Done[Any]) -> None:
+        self._meter.reservation.release()
+        self._task = asyncio.get_running_loop().create_task(self._meter.wait())
+        self._task.add_done_callback(partial(self._waited, done))
+
+    def _waited(self, done: Done[Any], task: asyncio.Task[None]) -> None:
         self._task = None
         error = STOPPED if task.cancelled() else task.exception()
         if error is None:
-            self._repeat(self.finished)
+            self.send(done, linearizable=False)
         else:
             assert isinstance(error, EtcdError), error
             detach(error)
-            self._done(None, error)
+            done(None, error)

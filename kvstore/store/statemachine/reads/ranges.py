@@ -51,6 +51,7 @@ from kvstore.store.statemachine.tables import (
 )
 from kvstore.store.statemachine.wire import pair
 from kvstore.store.storage.store import ReadTxn
+from raft.types import new_tuple
 
 _ORDER_NONE: Final = RangeRequest.SortOrder.NONE
 _DESCEND: Final = RangeRequest.SortOrder.DESCEND
@@ -387,7 +388,8 @@ def _result(
     if more:
         chunks.append(_MORE)
     chunks.append(int_field(_COUNT_FIELD, count))
-    return RangeResult(chunks, count, more, returned, last_key)
+    result: RangeResult = new_tuple(RangeResult, (chunks, count, more, returned, last_key))
+    return result
 
 
 _NOTHING: Final = RangeResult([], 0, False, 0, b"")

@@ -76,6 +76,7 @@ from kvstore.store.statemachine.tables import (
 from kvstore.store.statemachine.txn import read_txn
 from kvstore.store.statemachine.wire import tombstone_event
 from kvstore.store.storage.store import ReadTxn
+from raft.types import new_tuple
 
 _REVISION_KEY_BYTES: Final = 16
 
@@ -95,12 +96,15 @@ class StateView:
         cache: RangeCache,
         auth: AuthState = NO_USERS,
         borrowed: bool = False,
+        meter: Meter | None = None,
     ) -> None:
         """A `borrowed` transaction stays open when the view is closed."""
         self._txn = txn
         self._borrowed = borrowed
         self._cache = cache
-        self._reader = RangeReader(txn, revision, compact_revision, lost_revisions, counts, cache)
+        self._reader: RangeReader = new_tuple(
+            RangeReader, (txn, revision, compact_revision, lost_revisions, counts, cache, meter)
+        )
         self.revision = revision
         self.compact_revision = compact_revision
         """The compact revision; -1 if there was no compaction."""
@@ -133,7 +137,7 @@ class StateView:
         valid for as long as this one."""
         reader = self._reader
         assert reader.counts is not None
-        view = StateView(
+        return StateView(
             self._txn,
             self.revision,
             self.compact_revision,
@@ -142,9 +146,8 @@ class StateView:
             self._cache,
             self.auth,
             borrowed=True,
+            meter=meter,
         )
-        view._reader = reader._replace(meter=meter)
-        return view
 
     def may_keep(self, count: int) -> bool:
         """Reports bytes of a result to the view's meter, if it has one; see `Meter.add`."""
