@@ -25,7 +25,7 @@ from setuptools.errors import CompileError
 
 COMPILED = {
     "raft": "*",
-    "kvstore/base": "bounded_cache faults memory protobuf_wire timestamps",
+    "kvstore/base": "audit_notes bounded_cache faults memory protobuf_wire timestamps",
     "kvstore/base/parsing": "fast_json",
     "kvstore/store/storage": "fault_points",
     "kvstore/store/storage/lmdb": "txn checksummed commit_guard commit_pages page_checksums "
@@ -56,7 +56,7 @@ COMPILED = {
     "validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages watch",
-    "kvstore/api": "access member registry store",
+    "kvstore/api": "access authenticated_api member registry store",
     "kvstore/extensions/consul": "agent txn",
     "kvstore/extensions/consul/catalog": "endpoints change_index health lookups nodes "
     "registration rows service_rows view",
@@ -66,8 +66,9 @@ COMPILED = {
     "kvstore/extensions/consul/kv": "index watches endpoints operations store",
     "kvstore/extensions/consul/sessions": "endpoints",
     "kvstore/extensions/consul/acl": "access",
-    "kvstore/frontends/http": "authentication cached_responses channel connection handler_batch "
-    "http1 http2 request request_line response site wait wait_table",
+    "kvstore/frontends/http": "authentication cached_responses channel connection cross_origin "
+    "flow_control handler_batch headers http1 http2 http_api request request_line response site "
+    "wait wait_table",
     "kvstore/extensions/mesh/xds": "cache delta session ack_state dependencies stream sotw",
     "kvstore/extensions/consul/model": "instance_data keys services",
     "kvstore/model": "foreign_names instances names registration times",

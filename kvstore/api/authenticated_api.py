@@ -10,17 +10,19 @@ from abc import abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from enum import Enum, auto
-from typing import NamedTuple, final
+from typing import final
+
+from mypy_extensions import mypyc_attr
 
 from kvstore.api.access import AccessApi
 from kvstore.api.context import ExtensionContext
 from kvstore.base.network.origins import READ_METHODS
-from kvstore.frontends.http.api_base import HttpApi
 from kvstore.frontends.http.application import Application, AuthenticatedApplication
 from kvstore.frontends.http.bodies import read_body
 from kvstore.frontends.http.cross_origin import origin_check
+from kvstore.frontends.http.http_api import HttpApi
 from kvstore.frontends.http.request import Request
-from kvstore.frontends.http.response import Response
+from kvstore.frontends.http.response import Check, Response
 from kvstore.frontends.http.wait import Wait
 from kvstore.registry.authorization import PRINCIPAL
 from kvstore.store.statemachine.auth.permissions import UserPermissions
@@ -37,14 +39,18 @@ class Access(Enum):
     """All clients. Credentials are ignored."""
 
 
-class AuthenticatedRequest(NamedTuple):
+@mypyc_attr(allow_interpreted_subclasses=True)
+class AuthenticatedRequest:
     """A request that its route admits. The handler must still check `permissions`."""
 
-    request: Request
-    token: str
-    permissions: UserPermissions | None
-    """None if the client is unrestricted or the route is open."""
-    access: AccessApi
+    def __init__(
+        self, request: Request, token: str, permissions: UserPermissions | None, access: AccessApi
+    ) -> None:
+        self.request = request
+        self.token = token
+        self.permissions = permissions
+        """None if the client is unrestricted or the route is open."""
+        self.access = access
 
     async def body(self, max_bytes: int) -> bytes:
         """Returns the body, which only a user may make large. Raises `BodyTooLargeError`."""
@@ -54,21 +60,28 @@ class AuthenticatedRequest(NamedTuple):
         self.access.require_user(PRINCIPAL.get())
 
 
-class Route(NamedTuple):
+class Route:
     """How to serve one request."""
 
-    handler: Callable[[AuthenticatedRequest], Awaitable[Response | Wait]]
-    access: Access = Access.USER
-    token: str = ""
-    """A token from a source that is specific to the API, such as a cookie."""
+    def __init__(
+        self,
+        handler: Callable[[AuthenticatedRequest], Awaitable[Response | Wait]],
+        access: Access = Access.USER,
+        token: str = "",
+    ) -> None:
+        self.handler = handler
+        self.access = access
+        self.token = token
+        """A token from a source that is specific to the API, such as a cookie."""
 
 
+@mypyc_attr(allow_interpreted_subclasses=True)
 class AuthenticatedApi(HttpApi):
     """An HTTP API of a member. Subclasses implement `_route` and `_error_response`."""
 
     def __init__(self, context: ExtensionContext) -> None:
+        super().__init__(context.access)
         self._access = context.access
-        self._auth_source = context.access
         self._origin_policy = context.serve.origin_policy
         self._cache = context.registry.responses
 
@@ -98,7 +111,7 @@ class AuthenticatedApi(HttpApi):
         route = self._route(request)
         if not isinstance(route, Route):
             return route
-        handler, admitted, token = route
+        admitted, token = route.access, route.token
         if request.method not in READ_METHODS:
             self._check_write(request, admitted)
         access = self._access
@@ -106,10 +119,14 @@ class AuthenticatedApi(HttpApi):
             permissions = await access.authenticate(request, token, acl=True)
         elif admitted is Access.OPEN:
             token, permissions = "", None
-            # Even a public response can tell whether authentication is enabled.
-            was_enabled = access.enabled
-            request.is_authorized = lambda: access.enabled == was_enabled
+            request.is_authorized = _while_unchanged(access)
         else:
             token = await access.authenticate_user(request, token)
             permissions = access.current_permissions()
-        return await handler(AuthenticatedRequest(request, token, permissions, access))
+        return await route.handler(AuthenticatedRequest(request, token, permissions, access))
+
+
+def _while_unchanged(access: AccessApi) -> Check:
+    """Returns the check of a public response, which can tell whether authentication is enabled."""
+    was_enabled = access.enabled
+    return lambda: access.enabled == was_enabled

@@ -110,7 +110,7 @@ class _Router(AuthenticatedApi):
         handler = methods.get("GET" if request.method == "HEAD" else request.method)
         if handler is None:
             raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, headers=allowed)
-        return Route(lambda req: handler(EurekaRequest(*req), *names))
+        return Route(lambda client: handler(EurekaRequest(client), *names))
 
     def _find(self, path: str) -> tuple[Mapping[str, Handler], Sequence[str]]:
         """Returns the path's handlers by method, and the names in the path."""

@@ -53,6 +53,9 @@ def read_json(body: bytes) -> Mapping[str, Any]:
 class EurekaRequest(AuthenticatedRequest):
     """A Eureka API request."""
 
+    def __init__(self, client: AuthenticatedRequest) -> None:
+        super().__init__(client.request, client.token, client.permissions, client.access)
+
     @property
     def variant(self) -> ListVariant:
         """The requested format and encoding. Raises `ApiError` if the client accepts neither JSON

@@ -28,9 +28,9 @@ from kvstore.frontends.grpc.http2.messages import too_large
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls, Send
 from kvstore.frontends.grpc.limits import REQUEST_OVERHEAD_BYTES
 from kvstore.frontends.grpc.service import message_types
-from kvstore.frontends.http.api_base import HttpApi
 from kvstore.frontends.http.bodies import BodyTooLargeError, body_chunks, parse_body
 from kvstore.frontends.http.half_close import rule_out_disconnect
+from kvstore.frontends.http.http_api import HttpApi
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response, header_lines, text_response
 from kvstore.frontends.http.time_slicing import time_sliced
@@ -52,6 +52,7 @@ class EtcdJsonApi(HttpApi):
         max_request_bytes: int,
         auth_enabled: Callable[[], bool] = lambda: False,
     ) -> None:
+        super().__init__()
         self._routes = find_routes(table)
         self._calls = InProcessCalls(table, "etcd-json")
         self._max_message_bytes = max_request_bytes + REQUEST_OVERHEAD_BYTES

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from contextvars import Context
 
+from kvstore.base.memory import CLIENT
 from kvstore.frontends.grpc.http2.client_socket import peer_name
 from kvstore.frontends.http.flow_control import FlowControl
 from kvstore.security.settings import certificate_user
@@ -17,9 +19,9 @@ class Channel:
         self.port = port
         """The listener type, such as `http` or `consul`."""
         self.secure = transport.get_extra_info("sslcontext") is not None
-        self.user = certificate_user(transport)
+        self.user = certificate_user(transport.as_transport())
         self.peer = transport.get_extra_info("peername")
-        self.client = peer_name(transport)
+        self.client = peer_name(transport.as_transport())
         """The client's address in gRPC's format."""
         local = transport.get_extra_info("sockname")
         self.local_address = str(local[0]) if isinstance(local, tuple) else ""
@@ -28,6 +30,13 @@ class Channel:
         """Exists while the client is not reading."""
         self.owes_continue = False
         """Whether the client waits for `100 Continue` before it sends the current body."""
+        self._context = Context()
+        self._context.run(CLIENT.set, self.client)
+
+    def new_context(self) -> Context:
+        """Returns the context for a handler's task, in which only `CLIENT` is set. The current one
+        may be that of another request, with its principal."""
+        return self._context.copy()
 
     def pause_writing(self) -> None:
         """Makes a handler wait after its next write."""

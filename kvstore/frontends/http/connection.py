@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from contextvars import Context
 from time import monotonic
 from typing import Any, Final, cast
 
@@ -246,11 +245,25 @@ class HttpConnection(asyncio.Protocol):
         """Takes a request line and its headers from the input, if they are complete."""
         if self._head_bytes:
             self._head_bytes, self._head = 0, _NO_HEADERS
-        data, scanned = self._channel.input, self._scanned
+        data = self._channel.input
         if data and data[0] in HEAD_END:  # empty lines may precede a request
             self._channel.take(len(data) - len(data.lstrip(HEAD_END)))
         if not data:
             return False
+        line_bytes, previous = data.find(b"\n", 0, LINE_BYTES_MAX) - 1, self._head.encoded
+        if line_bytes > 0 and data.startswith(previous, line_bytes):  # the same headers
+            line = self._channel.take(line_bytes + len(previous))[:line_bytes]
+        elif (line := self._read_new_head()) == b"":
+            return False
+        self._scanned = 0
+        if line != self._line:
+            self._line, self._parsed_line = line, None
+        return True
+
+    def _read_new_head(self) -> bytes:
+        """Takes a head whose headers differ from the previous ones, and parses them. Returns its
+        request line, or nothing if it is incomplete."""
+        data, scanned = self._channel.input, self._scanned
         found = _EMPTY_LINE.search(data, max(scanned - 2, 0), HEAD_BYTES_MAX)
         if found is None:
             if scanned < LINE_BYTES_MAX + 2:
@@ -261,18 +274,14 @@ class HttpConnection(asyncio.Protocol):
             if not scanned:
                 self._idle_since = self._loop.time()
                 self._close_if_idle()
-            return False
-        self._scanned = 0
+            return b""
         head = self._channel.take(found.end())
         line = head[: head.find(b"\n")].removesuffix(b"\r")
-        if line != self._line:
-            self._line, self._parsed_line = line, None
         raw = head[len(line) : found.start()].removesuffix(b"\r")
-        if raw != self._head.raw:
-            self._head = parse_head(raw)
+        self._head = parse_head(raw)
         if len(raw) > LINE_BYTES_MAX:
             self._head_bytes = 2 * len(raw)  # as received, and parsed
-        return True
+        return line
 
     def _serve(self) -> None:
         """Responds to the current request from the cache, parks it, or starts its handler."""
@@ -325,8 +334,7 @@ class HttpConnection(asyncio.Protocol):
             took_s = monotonic() - resumed.started_at
             if took_s > site.slow_requests.threshold_s:
                 site.log_slow(self._new_request(None), took_s, response.user, len(response.body))
-        if not self._transport.is_closing():
-            send(self._transport, response.head, response.body)
+        if send(self._transport, response.head, response.body):
             site.served += 1
             self._idle_since = self._loop.time()
 
@@ -353,7 +361,7 @@ class HttpConnection(asyncio.Protocol):
         line = self._parsed_line or parse_line(self._line)
         if len(self._line) <= _KEPT_LINE_BYTES_MAX:
             self._parsed_line = line
-        if not line.is_http10 and "Host" not in head.headers:
+        if not (head.has_host or line.is_http10):
             raise BadRequestError("the Host header is missing")
         if head.body_bytes:  # otherwise the previous body serves, which has been read to its end
             self._body = Http1Body(channel, head.body_bytes)
@@ -376,13 +384,12 @@ class HttpConnection(asyncio.Protocol):
         request = self._request
         if request is None:  # the client has disconnected
             return
-        key, is_new = request.cache_key, not request.started_at
+        key, is_new = request.cache_key, request.started_at == 0
         if key is not None and is_new and self._join_wait(key, None):
             self._request = None  # an earlier request of this batch has started the wait
             return
-        # A new context, because the current one may be that of another request, with its principal.
-        work = self._run(request)
-        task = asyncio.Task(work, loop=self._loop, context=Context(), eager_start=True)
+        work, context = self._run(request), self._channel.new_context()
+        task = asyncio.Task(work, loop=self._loop, context=context, eager_start=True)
         if not task.done():
             self.task = task
 
@@ -446,7 +453,7 @@ class HttpConnection(asyncio.Protocol):
         if followers is not None:
             self._site.waits.release(followers, encoded)
         elif request.is_repeated and request.wait_end is None:  # after a wait, the index changes
-            self._site.responses.put(key, encoded, len(self._line), len(self._head.raw))
+            self._site.responses.put(key, encoded, len(self._line), len(self._head.encoded))
 
     def _end_request(self) -> None:
         self._request = None

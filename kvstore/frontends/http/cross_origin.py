@@ -8,8 +8,9 @@ from functools import partial
 from http import HTTPStatus
 
 from kvstore.base.network.origins import Denial, OriginPolicy, is_cross_origin
-from kvstore.frontends.http.api_base import HttpApi, json_response, plain_text
+from kvstore.frontends.http.api_base import json_response, plain_text
 from kvstore.frontends.http.application import Application, Handler, Middleware
+from kvstore.frontends.http.http_api import HttpApi
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response
 from kvstore.frontends.http.wait import Wait
@@ -19,18 +20,28 @@ def origin_check(
     policy: OriginPolicy, requires_login: Callable[[], bool] | None = None
 ) -> Middleware:
     """Returns the middleware. `requires_login()` is whether all stored data needs a credential."""
-    is_always_allowed = partial(_is_always_allowed, policy)
+    return lambda handler: _OriginCheck(policy, requires_login, handler).handle
 
-    def wrap(handler: Handler) -> Handler:
-        def check(request: Request) -> Awaitable[Response | Wait]:
-            if request.parse_headers(is_always_allowed):
-                return handler(request)
-            denial = _denial(policy, request, requires_login is not None and requires_login())
-            return handler(request) if denial is None else _reject(denial)
 
-        return check
+class _OriginCheck:
+    """Passes the requests that a policy allows to a handler."""
 
-    return wrap
+    def __init__(
+        self, policy: OriginPolicy, requires_login: Callable[[], bool] | None, handler: Handler
+    ) -> None:
+        self._policy = policy
+        self._requires_login = requires_login
+        self._handler = handler
+        self._is_always_allowed: Callable[[Mapping[str, str]], bool] = partial(
+            _is_always_allowed, policy
+        )
+
+    def handle(self, request: Request) -> Awaitable[Response | Wait]:
+        if request.parse_headers(self._is_always_allowed):
+            return self._handler(request)
+        requires_login = self._requires_login is not None and self._requires_login()
+        denial = _denial(self._policy, request, requires_login)
+        return self._handler(request) if denial is None else _reject(denial)
 
 
 def _is_always_allowed(policy: OriginPolicy, headers: Mapping[str, str]) -> bool:

@@ -15,6 +15,7 @@ import fcntl
 import sys
 import termios
 from collections import Counter, deque
+from collections.abc import Iterable
 from contextlib import suppress
 from operator import attrgetter
 from typing import Any, Final, cast
@@ -30,11 +31,12 @@ CHUNK_BYTES: Final = 32 * 1024
 FIRST_BYTES: Final = 1024 * 1024
 ITERATION_BYTES: Final = 128 * 1024
 """What a write sends immediately, and what each later event loop iteration sends."""
-SAMPLE_S: Final = 0.5
+# These three are not `Final`, so that tests can shorten them in the compiled build too.
+SAMPLE_S = 0.5
 """The interval at which the progress of a blocked connection is measured."""
-BLOCKED_S: Final = 10.0
+BLOCKED_S = 10.0
 """The time until the deadline of a connection that has just become blocked."""
-READING_S: Final = 60.0
+READING_S = 60.0
 """The same for a client that has been seen reading. TCP reveals slow reading only in large
 steps."""
 UNREAD_BYTES: Final = 192 * 1024
@@ -83,13 +85,14 @@ class ResponseBudget:
 RESPONSE_BUDGET: Final = ResponseBudget()
 
 
-class FlowControl(asyncio.Transport, asyncio.Protocol):
-    """A protocol to the socket, TLS or HTTP/2 stream below, and a transport to HTTP above."""
+class FlowControl(asyncio.Protocol):
+    """A protocol to the socket, TLS or HTTP/2 stream below, and a transport to HTTP above.
+
+    A compiled class cannot also inherit from `asyncio.Transport`, so it only has its methods.
+    """
 
     def __init__(self, protocol: asyncio.Protocol) -> None:
         self._protocol = protocol
-        # Bound directly, as are the methods in `connection_made`, to save a call per request.
-        self.data_received = protocol.data_received  # type: ignore[method-assign]
         self._queue: deque[memoryview] = deque()
         self._held: list[Buffer] = []
         self._buffered = 0
@@ -118,11 +121,10 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         lower = self._lower = cast("asyncio.Transport", transport)
         self._copies = not type(lower).__module__.startswith("uvloop")  # it keeps a reference
         lower.set_write_buffer_limits(high=0)  # so that no unsent byte escapes the budget
-        self.get_extra_info = lower.get_extra_info  # type: ignore[method-assign]
-        self.is_closing = lower.is_closing  # type: ignore[method-assign]
-        self.pause_reading = lower.pause_reading  # type: ignore[method-assign]
-        self.resume_reading = lower.resume_reading  # type: ignore[method-assign]
-        self._protocol.connection_made(self)
+        self._protocol.connection_made(self.as_transport())
+
+    def data_received(self, data: Any) -> None:
+        self._protocol.data_received(data)
 
     def eof_received(self) -> bool:
         self.has_eof = True
@@ -143,10 +145,13 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
         self._release()
         self._closing = True
         protocol, self._protocol = self._protocol, asyncio.Protocol()  # breaks a reference cycle
-        self.data_received = self._protocol.data_received  # type: ignore[method-assign]
         protocol.connection_lost(error)
 
     # Transport interface, called by HTTP.
+
+    def as_transport(self) -> asyncio.Transport:
+        """Returns this object, for code that takes any transport."""
+        return cast("asyncio.Transport", self)
 
     def write(self, data: Buffer) -> None:
         if self._closing:
@@ -170,6 +175,9 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
             self._hold(self._queue[-1])
             RESPONSE_BUDGET.enforce()
 
+    def writelines(self, parts: Iterable[Buffer]) -> None:
+        self.write(b"".join(parts))
+
     def cork(self) -> None:
         """Joins the small writes of this event loop iteration, to save system calls."""
         if self._timer is None and self._corked is None:
@@ -192,6 +200,18 @@ class FlowControl(asyncio.Transport, asyncio.Protocol):
     def is_blocked(self) -> bool:
         """Whether there are unsent bytes."""
         return self._timer is not None
+
+    def is_closing(self) -> bool:
+        return self._lower.is_closing()
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self._lower.get_extra_info(name, default)
+
+    def pause_reading(self) -> None:
+        self._lower.pause_reading()
+
+    def resume_reading(self) -> None:
+        self._lower.resume_reading()
 
     def get_protocol(self) -> asyncio.Protocol:
         return self._protocol

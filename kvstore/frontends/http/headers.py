@@ -39,7 +39,11 @@ def is_json(kind: str) -> bool:
 
 def accepts_gzip(request: Request) -> bool:
     """Returns whether the client accepts gzip responses, and does not prefer uncompressed ones."""
-    return _lists_gzip(header_list(request.headers, "Accept-Encoding"))
+    return request.parse_headers(_accepts_gzip)
+
+
+def _accepts_gzip(headers: MultiMapping[str]) -> bool:
+    return _lists_gzip(header_list(headers, "Accept-Encoding"))
 
 
 @lru_cache(maxsize=16)

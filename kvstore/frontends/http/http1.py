@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
-from functools import lru_cache
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -94,15 +93,20 @@ def _with_crlf(raw: bytes) -> bytes:
 class RequestHead:
     """A request's headers. Requests with the same bytes share them, so do not modify them."""
 
-    __slots__ = ("body_bytes", "connection", "headers", "is_websocket", "key", "parsed", "raw")
+    __slots__ = (
+        "body_bytes", "connection", "encoded", "has_host", "headers", "is_websocket", "key",
+        "parsed",
+    )  # fmt: skip
 
     def __init__(self, raw: bytes) -> None:
         """`raw` extends from the end of the request line up to the end of the last header."""
         if raw.count(b"\n") > HEADERS_MAX:
             raise BadRequestError(f"the request has more than {HEADERS_MAX} headers", 431)
-        raw = self.raw = _with_crlf(raw)
+        raw = _with_crlf(raw)
+        self.encoded = raw + HEAD_END
+        """The bytes that follow the request line of a request with these headers."""
         try:
-            HttpRequestParser(None).feed_data(b"PUT / HTTP/1.1%b\r\n\r\n" % raw)
+            HttpRequestParser(None).feed_data(b"PUT / HTTP/1.1" + self.encoded)
         except HttpParserUpgrade:
             pass
         except HttpParserError as error:
@@ -117,6 +121,7 @@ class RequestHead:
         for name in _SINGLETONS:
             if len(headers.getall(name, ())) > 1:
                 raise BadRequestError(f"duplicate {name} header")
+        self.has_host = "Host" in headers
         self.parsed: dict[object, Any] = {}
         """See `Request.parse_headers`."""
         self.body_bytes = int(headers.get("Content-Length", "").lstrip("0") or 0)
@@ -179,8 +184,12 @@ class Http1Channel(Channel):
 
     def take(self, size: int) -> bytes:
         """Removes and returns up to `size` bytes."""
-        data = bytes(self.input if size >= len(self.input) else self.input[:size])
-        del self.input[:size]
+        if size >= len(self.input):
+            data = bytes(self.input)
+            self.input.clear()
+        else:
+            data = bytes(self.input[:size])
+            del self.input[:size]
         if self._is_full and len(self.input) <= HEAD_BYTES_MAX and not self.ended:
             self._is_full = False
             self.transport.resume_reading()
@@ -306,7 +315,7 @@ class Http1Writer:
         channel = self._channel
         if self._is_websocket:
             channel.websocket = protocol
-            protocol.connection_made(channel.transport)
+            protocol.connection_made(channel.transport.as_transport())
             protocol.data_received(head + channel.take(len(channel.input)))
         return self._is_websocket
 
@@ -329,30 +338,45 @@ def _chunk(data: bytes | bytearray) -> bytes:
     return b"%x\r\n%b\r\n" % (len(data), bytes(data)) if data else b""
 
 
-def send_error(transport: asyncio.WriteTransport, error: BadRequestError) -> None:
+def send_error(transport: FlowControl, error: BadRequestError) -> None:
     """Writes the response to a malformed request, which is the last one on its connection."""
     response = error.response()
     lines = response.all_lines(len(response.body), "") + "\r\nConnection: close"
     send(transport, (_status_line(error.status, False) + lines).encode(), response.body)
 
 
-def send(transport: asyncio.WriteTransport, head: bytes, body: bytes | bytearray) -> None:
-    """Writes a response with the current date. A large body is not copied."""
+def send(transport: FlowControl, head: bytes, body: bytes | bytearray) -> bool:
+    """Writes a response with the current date. A large body is not copied. Returns False if the
+    connection is closing."""
     if transport.is_closing():
-        return
-    date = _date_line(current_second())
+        return False
+    date = _DATE_LINE.current()
     if len(body) <= SMALL_BYTES:
         transport.write(b"".join((head, date, body)))
     else:
         transport.write(head + date)
         transport.write(body)
+    return True
 
 
-@lru_cache
 def _status_line(status: int, is_http10: bool) -> str:
+    if status == 200 and not is_http10:
+        return "HTTP/1.1 200 OK"
     return f"HTTP/1.{0 if is_http10 else 1} {status} {reason_of(status)}"
 
 
-@lru_cache(maxsize=1)
-def _date_line(second: int) -> bytes:
-    return f"\r\nDate: {http_date(second)}\r\n\r\n".encode()
+class _DateLine:
+    """The Date header with the end of the head, encoded once per second."""
+
+    def __init__(self) -> None:
+        self._second = -1
+        self._encoded = b""
+
+    def current(self) -> bytes:
+        if (second := current_second()) != self._second:
+            self._second = second
+            self._encoded = f"\r\nDate: {http_date(second)}\r\n\r\n".encode()
+        return self._encoded
+
+
+_DATE_LINE: Final = _DateLine()

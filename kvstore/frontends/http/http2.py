@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from contextvars import Context
 from typing import Any, Final, cast
 
 from multidict import CIMultiDict
@@ -199,8 +198,7 @@ class Http2Protocol(asyncio.Protocol):
         self._start(query.request)
 
     def _start(self, resumed: Request | None) -> None:
-        # The current context may be that of another request, with its principal.
-        self.task = asyncio.create_task(self._run(resumed), context=Context())
+        self.task = asyncio.create_task(self._run(resumed), context=self._channel.new_context())
 
     async def _run(self, resumed: Request | None) -> None:
         try:

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, Protocol
 
-from multidict import CIMultiDict
+from multidict import CIMultiDict, MultiDict
 from yarl import URL
 
 from kvstore.errors import EtcdError
@@ -70,7 +70,6 @@ class Request:
         self.channel = channel
         self.line = line
         self.method = line.method
-        self.query = line.query
         self.headers = headers
         self._parsed_headers = parsed_headers
         self.content_length = content_length
@@ -117,6 +116,11 @@ class Request:
         return URL.build(path=path, encoded=True).path if "%" in path else path
 
     @property
+    def query(self) -> MultiDict[str]:
+        """The decoded parameters. Do not modify them."""
+        return self.line.query
+
+    @property
     def cookies(self) -> Mapping[str, str]:
         text = ";".join(self.headers.getall("Cookie", ()))
         pairs = (each.partition("=") for each in text.split(";", _COOKIES_MAX))
@@ -141,7 +145,7 @@ class Request:
     def buffered_body(self, max_bytes: int) -> bytes | None:
         """Returns the body if it is uncompressed, has at most `max_bytes` and has been received."""
         length = self.content_length
-        if length is None or length > max_bytes or "Content-Encoding" in self.headers:
+        if length is None or length > max_bytes or self.parse_headers(_is_encoded):
             return None
         if not self.is_body_consumed and self.content.is_eof():
             self.is_body_consumed = True
@@ -154,3 +158,7 @@ class Request:
         self.writer.start(response.with_lines(self.response_lines), length)
         self.is_responding = True
         return self.writer.write
+
+
+def _is_encoded(headers: CIMultiDict[str]) -> bool:
+    return "Content-Encoding" in headers

@@ -15,7 +15,6 @@ HEADERS_MAX: Final = 128
 METHOD_SYNTAX: Final = r"[!#-'*+.^-`|~0-9A-Za-z-]{1,32}"
 TARGET_SYNTAX: Final = r"(?:[A-Za-z]+://[^/?#\0- ]+|(?=[/*]))([^\0- \x7f]*)"
 """Its group is the path with the query."""
-_NO_QUERY: Final[MultiDict[str]] = MultiDict()
 
 
 class BadRequestError(Exception):
@@ -31,9 +30,12 @@ class BadRequestError(Exception):
 
 
 class RequestLine:
-    """A parsed request line. Requests with the same bytes share it, so do not modify it."""
+    """A parsed request line. Requests with the same bytes share it, and what it has decoded."""
 
-    __slots__ = ("encoded_path", "is_http10", "method", "query", "query_string", "target")
+    __slots__ = (
+        "_first_values", "_query", "encoded_path", "endpoint", "is_http10", "method",
+        "query_string", "target",
+    )  # fmt: skip
 
     def __init__(self, method: str, target: str, is_http10: bool = False) -> None:
         """`target` is the path with its query, decoded as Latin-1."""
@@ -45,12 +47,37 @@ class RequestLine:
         path, _, query = self.target.partition("#")[0].partition("?")
         self.encoded_path = path
         self.query_string = query
-        self.query = _parse_query(query) if query else _NO_QUERY
+        self._query: MultiDict[str] | None = None
+        self._first_values: dict[str, str] | None = None
+        self.endpoint: object = None
+        """What an API's router has found for this line, so that it searches only once."""
+
+    @property
+    def query(self) -> MultiDict[str]:
+        """The decoded parameters. Do not modify them."""
+        if self._query is None:
+            self._query = MultiDict(_parse_query(self.query_string))
+        return self._query
+
+    @property
+    def first_values(self) -> dict[str, str]:
+        """The first value of each parameter, which is quicker to build and to search than `query`.
+        Do not modify it."""
+        if self._first_values is None:
+            self._first_values = {}
+            for name, value in _parse_query(self.query_string):
+                self._first_values.setdefault(name, value)
+        return self._first_values
 
 
-def _parse_query(text: str) -> MultiDict[str]:
-    parts = [each.partition("=") for each in text.split("&") if each]
-    pairs = [(name, value) for name, _, value in parts]
-    if "%" in text or "+" in text:
-        pairs = [(unquote_plus(name), unquote_plus(value)) for name, value in pairs]
-    return MultiDict(pairs)
+def _parse_query(text: str) -> list[tuple[str, str]]:
+    pairs = []
+    for parameter in text.split("&"):
+        if parameter:
+            name, _, value = parameter.partition("=")
+            pairs.append((_unquoted(name), _unquoted(value)))
+    return pairs
+
+
+def _unquoted(text: str) -> str:
+    return unquote_plus(text) if "%" in text or "+" in text else text

@@ -9,8 +9,9 @@ from http import HTTPStatus
 from time import monotonic
 from typing import Final, Protocol
 
+from multidict import MultiMapping
+
 from kvstore.base.extension import without_secret_path
-from kvstore.base.memory import CLIENT
 from kvstore.base.slow_requests import SlowRequestLog
 from kvstore.frontends.http.application import Handler, Sample
 from kvstore.frontends.http.cached_responses import CachedResponses
@@ -70,14 +71,14 @@ class Site:
     async def respond(self, request: Request) -> Response | Wait | None:
         """Returns the handler's result, or None if it has failed in the middle of a stream.
 
-        The caller parks the request, or sends the response, or only its end if
-        `request.is_responding`.
+        The caller runs this in `Channel.new_context`. It then parks the request, or sends the
+        response, or only its end if `request.is_responding`.
         """
-        CLIENT.set(request.channel.client)
-        request.started_at = request.started_at or monotonic()
+        if request.started_at == 0:
+            request.started_at = monotonic()
         result: Response | Wait
         try:
-            if "Expect" in request.headers and not _accept_expectation(request):
+            if not _accept_expectation(request):
                 return status_response(HTTPStatus.EXPECTATION_FAILED)
             result = await self._handler(request)
             if self.closed and isinstance(result, Wait):
@@ -139,11 +140,15 @@ def current_user() -> str:
     return "" if principal is None else principal.user
 
 
+def _expectations(headers: MultiMapping[str]) -> list[str]:
+    return header_list(headers, "Expect").replace(",", " ").split()
+
+
 def _accept_expectation(request: Request) -> bool:
     """Notes that the client waits for `100 Continue`. Returns False for any other expectation."""
-    expectations = set(header_list(request.headers, "Expect").replace(",", " ").split())
+    expectations = request.parse_headers(_expectations)
     if expectations and not request.line.is_http10:
-        if expectations != {"100-continue"}:
+        if set(expectations) != {"100-continue"}:
             return False
         request.channel.owes_continue = request.content_length != 0
     return True

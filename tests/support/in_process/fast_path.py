@@ -8,7 +8,6 @@ import re
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
@@ -169,10 +168,11 @@ class Site:
         if request.headers.get("Expect", "").lower() == "100-continue":
             await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
             request.writer.output_size = 0
-        request.channel = SimpleNamespace(secure=False, local_address="")
-        request.parse_headers = lambda parse: parse(request.headers)
         request.may_wait = False
-        response = await origin_check(self._policy)(self._router.handle)(request)
+        head = new_request()  # the compiled middleware takes no other class
+        head.method, head.headers = request.method, CIMultiDict(request.headers)
+        head.channel.local_address = ""
+        response = await origin_check(self._policy)(lambda _: self._router.handle(request))(head)
         if isinstance(response, web.StreamResponse):
             return response
         headers = [line.split(": ", 1) for line in response.lines.split("\r\n")[1:]]

@@ -9,10 +9,11 @@ from kvstore.api.additions import Additions
 from kvstore.api.authenticated_api import Access, AuthenticatedApi, Route
 from kvstore.api.serve import ServeApi
 from kvstore.base.network.origins import OriginPolicy
-from kvstore.frontends.http.api_base import ApiError, HttpApi
+from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.application import Application
 from kvstore.frontends.http.authentication import needs_login
 from kvstore.frontends.http.cross_origin import application_of
+from kvstore.frontends.http.http_api import HttpApi
 from kvstore.frontends.http.response import (
     Response,
 )

@@ -19,7 +19,7 @@ import re
 from collections.abc import Callable, Mapping
 from functools import partial
 from http import HTTPStatus
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import re2
 
@@ -159,10 +159,11 @@ _TOKEN: Final = re.compile(
 )
 
 
-class _Token(NamedTuple):
-    kind: str
-    text: str
-    at: int
+class _Token:
+    def __init__(self, kind: str, text: str, at: int) -> None:
+        self.kind = kind
+        self.text = text
+        self.at = at
 
 
 def _filter_error(text: str, *, is_limit: bool = False) -> ApiError:
@@ -262,10 +263,12 @@ class _Parser:
 
     def _accept(self, *expected: str) -> bool:
         """Consumes the given tokens if they come next, and returns whether they did."""
-        tokens = self._tokens[self._number : self._number + len(expected)]
-        if tokens[0].text != expected[0] or tuple(token.text for token in tokens) != expected:
-            return False
-        self._number += len(expected)
+        number = self._number
+        for text in expected:
+            if self._tokens[number].text != text:  # the last token is empty, so it never matches
+                return False
+            number += 1
+        self._number = number
         return True
 
     def _disjunction(self) -> Predicate:
@@ -467,14 +470,15 @@ class _Selector:
         return pattern.search(text)
 
 
-class _Step(NamedTuple):
+class _Step:
     """One name in a selector."""
 
-    name: str
-    in_list: bool
-    """Whether the name is looked up in each element of a list."""
-    is_key: bool
-    """Whether the name is a map key, which can be missing. An omitted field is zero instead."""
+    def __init__(self, name: str, in_list: bool, is_key: bool) -> None:
+        self.name = name
+        self.in_list = in_list
+        """Whether the name is looked up in each element of a list."""
+        self.is_key = is_key
+        """Whether the name is a map key, which can be missing. An omitted field is zero instead."""
 
 
 def _children(schema: str | Fields | _Rows) -> Fields:

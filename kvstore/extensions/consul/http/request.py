@@ -61,13 +61,12 @@ class ConsulRequest:
     """A Consul API request. Invalid parameters raise `ApiError`."""
 
     __slots__ = (
-        "_names",
         "_require_identity",
+        "_values",
         "index",
         "max_stale_s",
         "name",
         "permissions",
-        "query",
         "request",
         "token",
     )
@@ -81,12 +80,10 @@ class ConsulRequest:
         """`require_identity` raises unless this member can identify the caller."""
         self._require_identity = require_identity
         self.request = request
-        self.query = request.query
-        self._names: set[str] = set(self.query) if self.query else set()
-        """Most lookups are of absent parameters, which a set answers faster."""
+        self._values = request.line.first_values
         self.name = name
         """The decoded rest of the path after the route. May contain slashes."""
-        self.token = _header_token(request.headers) or self.text("token")
+        self.token = request.parse_headers(_header_token) or self.text("token")
         self.permissions: UserPermissions | None = None
         """The client's permissions; None means unrestricted. Refreshed after waiting."""
         self.index = self.number("index", "Invalid index")
@@ -130,16 +127,21 @@ class ConsulRequest:
             raise ApiError(HTTPStatus.BAD_REQUEST, f"Missing {what}")
         return self.name
 
+    @property
+    def has_parameters(self) -> bool:
+        """Whether the request has any parameter."""
+        return len(self._values) > 0
+
     def has(self, name: str) -> bool:
         """Returns whether a parameter is present. Most Consul flags ignore their value."""
-        return name in self._names
+        return name in self._values
 
     def text(self, name: str, default: str = "") -> str:
-        return self.query[name] if name in self._names else default
+        return self._values.get(name, default)
 
     def values(self, name: str) -> Sequence[str]:
         """Returns all values of a repeatable parameter."""
-        return self.query.getall(name) if name in self._names else ()
+        return self.request.query.getall(name) if name in self._values else ()
 
     def number(self, name: str, error_message: str) -> int:
         """Parses a non-negative integer parameter, which defaults to 0."""

@@ -183,7 +183,7 @@ async def respond(
 
 def _consistency(req: ConsulRequest) -> str:
     """Returns the value of X-Consul-Effective-Consistency."""
-    if not req.query:
+    if not req.has_parameters:
         return "leader"
     is_stale = req.has("stale") or (req.max_stale_s > 0 and req.has("max_stale"))
     return "consistent" if req.has("consistent") else "stale" if is_stale else "leader"

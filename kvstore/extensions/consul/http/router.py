@@ -26,6 +26,7 @@ from kvstore.api.context import ExtensionContext
 from kvstore.errors import LEADER_CHANGED, TIMEOUT, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import SECRET_HEADER, NameReservedError
+from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.http.consistency import NO_CLUSTER_LEADER, BlockedReads
 from kvstore.extensions.consul.http.forwarding import DatacenterForwarder, WrongDatacenterError
 from kvstore.extensions.consul.http.request import ConsulRequest
@@ -60,6 +61,17 @@ class RouteGroup(Protocol):
     @property
     def routes(self) -> Routes:
         """Handlers by method and path."""
+
+
+class _Endpoint:
+    """The part of a route that depends only on the request line."""
+
+    def __init__(self, handler: Handler, path: str, name: str) -> None:
+        self.handler = handler
+        self.name = name
+        self.is_public = path.startswith("status/")
+        """As in Consul, the status needs no token."""
+        self.takes_heartbeats = path == "catalog/register"
 
 
 class Router(AuthenticatedApi):
@@ -117,6 +129,22 @@ class Router(AuthenticatedApi):
         return False  # ACL rules can allow anonymous clients to read and write
 
     def _route(self, request: Request) -> Route | Response:
+        endpoint = request.line.endpoint
+        if not isinstance(endpoint, _Endpoint):
+            found = self._resolve(request)
+            if not isinstance(found, _Endpoint):
+                return found
+            endpoint = request.line.endpoint = found
+        handler, req = endpoint.handler, ConsulRequest(request, endpoint.name, self._require_user)
+        if req.has_parameters:
+            self._check(req)
+        # The handler of a heartbeat verifies its secret.
+        is_heartbeat = endpoint.takes_heartbeats and bool(request.headers.get(SECRET_HEADER))
+        access = Access.OPEN if is_heartbeat or endpoint.is_public else Access.ACL
+        return Route(lambda client: self._serve(handler, req, client), access, req.token)
+
+    def _resolve(self, request: Request) -> _Endpoint | Route | Response:
+        """Returns the endpoint that a request line names, unless no handler here serves it."""
         raw, _, query = request.line.target.partition("?")
         if raw in ("/", "*"):  # load balancers check these by default
             return text_response("Consul Agent")
@@ -124,14 +152,9 @@ class Router(AuthenticatedApi):
             location = re.sub("/{2,}", "/", raw) + (f"?{query}" if query else "")
             return Response(status=HTTPStatus.TEMPORARY_REDIRECT, headers={"Location": location})
         path = raw.removeprefix(_API_PREFIX) if raw.startswith(_API_PREFIX) else ""
-        return self._route_endpoint(request, path, query)
-
-    def _route_endpoint(self, request: Request, path: str, query: str) -> Route | Response:
-        remote = self._forwarder.target_of(request, path) if "dc" in request.query else None
-        if remote is not None:
-            forwarded = ConsulRequest(request, "")
-            # Only the other datacenter can verify the token.
-            return Route(lambda _: self._forwarder.forward(remote, forwarded), Access.OPEN)
+        names_datacenter = "dc" in request.line.first_values
+        if names_datacenter and (remote := self._forwarder.target_of(request, path)) is not None:
+            return self._route_to_remote(remote, ConsulRequest(request, ""))
         methods, name = self._find(path)
         if not methods:
             raise ApiError(
@@ -144,20 +167,18 @@ class Router(AuthenticatedApi):
                 return Response(headers=allowed)
             text = f"method {request.method} not allowed"
             raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
-        req = ConsulRequest(request, name, self._require_user)
-        if query:
-            self._check(req)
-        # As in Consul, the status is public. The handler of a heartbeat verifies its secret.
-        is_heartbeat = path == "catalog/register" and bool(request.headers.get(SECRET_HEADER))
-        access = Access.OPEN if is_heartbeat or path.startswith("status/") else Access.ACL
-        return Route(partial(self._serve, handler, req), access, req.token)
+        return _Endpoint(handler, path, name)
+
+    def _route_to_remote(self, remote: RemoteDatacenter, req: ConsulRequest) -> Route:
+        # Only the other datacenter can verify the token.
+        return Route(lambda _: self._forwarder.forward(remote, req), Access.OPEN)
 
     async def _serve(
         self, handler: Handler, req: ConsulRequest, client: AuthenticatedRequest
     ) -> Response | Wait:
         request = req.request
         req.permissions = client.permissions
-        if is_foreign := req.index and await self._has_foreign_index(req):
+        if is_foreign := req.index > 0 and await self._has_foreign_index(req):
             req.index = 0
             await asyncio.sleep(min(req.requested_wait_s(), limits.FOREIGN_INDEX_WAIT_S))
             await req.authenticate(self._access)

@@ -173,7 +173,7 @@ def _key(req: ConsulRequest) -> bytes:
 
 def _exclude(req: ConsulRequest, *names: str) -> None:
     """Rejects a request that has more than one of the given parameters."""
-    if req.query and sum(map(req.has, names)) > 1:
+    if req.has_parameters and len([name for name in names if req.has(name)]) > 1:
         query = "&".join(f"{name}={value}" for name, value in sorted(req.request.query.items()))
         raise ApiError(HTTPStatus.BAD_REQUEST, f"Conflicting flags: {query}")
 

@@ -165,7 +165,7 @@ class KeyWatches:
         # `scope.changed` is no proof that they are current, because a watch can lag.
         self._drop_results(scope, min_revision)
         auth = self._access.state
-        query = [each for each in req.query.items() if each[0] not in _NON_CACHE_KEY_PARAMS]
+        query = [each for each in req.request.query.items() if each[0] not in _NON_CACHE_KEY_PARAMS]
         key = (auth, rules, req.request.path, *sorted(query, key=itemgetter(0)))
         # The build has the permissions of its first request, which a change to users may take away.
         try:

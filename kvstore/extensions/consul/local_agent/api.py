@@ -62,8 +62,9 @@ from kvstore.extensions.consul.local_agent.state import (
     maintenance_id,
 )
 from kvstore.extensions.consul.local_agent.sync import CatalogSync
-from kvstore.frontends.http.api_base import ApiError, HttpApi
+from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.bodies import BodyTooLargeError
+from kvstore.frontends.http.http_api import HttpApi
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response
 from kvstore.frontends.http.time_slicing import time_sliced
@@ -86,6 +87,7 @@ class LocalApi(HttpApi):
         members: Members,
         reload: Callable[[], None],
     ) -> None:
+        super().__init__()
         self._state, self._sync, self._members, self._reload_files = state, sync, members, reload
         self._decisions = state.decisions
         self._event_matches: BoundedCache[str, bool] = BoundedCache(2 * limits.EVENTS_MAX)
