@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gzip
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from multidict import CIMultiDict
@@ -15,7 +14,7 @@ from kvstore.extensions.consul.app import make_app
 from kvstore.extensions.eureka.formats import JSON, XML, negotiate_format
 from kvstore.frontends.http.headers import accepts_gzip
 from tests.support.event_loops import on_loop
-from tests.support.in_process.fast_path import get, put, responses_in, serving_site
+from tests.support.in_process.fast_path import get, new_request, put, responses_in, serving_site
 from tests.support.in_process.frontends import http_frontends
 
 VALUE = get("/value")
@@ -187,8 +186,9 @@ async def test_an_unsupported_encoding_gets_415(tmp_path: Path):
     ],
 )
 def test_accept_encoding(lines, expected):
-    headers = CIMultiDict(("Accept-Encoding", each) for each in lines.split("|"))
-    assert accepts_gzip(SimpleNamespace(headers=headers)) is expected
+    request = new_request()
+    request.headers = CIMultiDict(("Accept-Encoding", each) for each in lines.split("|"))
+    assert accepts_gzip(request) is expected
 
 
 def test_a_format_with_quality_zero_is_not_chosen():
