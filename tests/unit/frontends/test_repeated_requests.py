@@ -330,7 +330,7 @@ async def test_a_repeated_renewal_is_denied_as_soon_as_the_leader_needs_a_token(
         async with lagging(follower):
             await users("AuthEnable")
         assert not follower.member.users.state.enabled
-        assert await client.compare(renew, "") == 403
+        assert await client.compare(renew, "") == 404  # as on a member that is up to date
         await follower.member.linearize()
         assert await client.compare(renew, "", token) == 200
         assert await client.compare(renew, "") == 404
