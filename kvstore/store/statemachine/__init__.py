@@ -1,5 +1,6 @@
 """The replicated state machine: MVCC keys, transactions, leases, members and alarms."""
 
+import kvstore.store.storage  # noqa: F401  # checks the `raft` package before it is imported here
 from kvstore.store.statemachine.apply import ApplyBatch
 from kvstore.store.statemachine.auth.changes import AuthChange
 from kvstore.store.statemachine.auth.permissions import ANONYMOUS, UserPermissions

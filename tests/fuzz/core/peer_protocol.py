@@ -185,6 +185,8 @@ def _local_member(directory: Path) -> LocalMember:
 class _NoDialer:
     """A dialer that always fails. Only inbound connections are under test."""
 
+    cluster_id = 0
+
     async def dial(self, *_arguments: object) -> None:
         raise ConnectionRefusedError("peer is unreachable")
 

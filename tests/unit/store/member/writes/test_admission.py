@@ -75,6 +75,9 @@ def proposed_kinds(node):
             kinds.append((decode(data).kind, len(proposals)))
             return done
 
+        def read(self, read):
+            return read
+
         def confirm(self, ready):
             return ready
 
