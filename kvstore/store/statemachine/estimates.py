@@ -8,19 +8,18 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 from kvstore.store.statemachine.cost import overlapping_deletes
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import SLICE_RECORDS
 from kvstore.store.statemachine.mvcc import walk
-from kvstore.store.statemachine.quota import put_cost
 from kvstore.store.statemachine.reads.ranges import RangeReader
 from kvstore.store.statemachine.tables import KEYS, floor_of, range_bounds
+from kvstore.store.statemachine.txn_outline import outline_of
 
 DIRECT_VALUES: Final = 16
 _BOUNDED_VALUES: Final = 128
 _BOUNDED_RANGES: Final = 2
-_CLASSIFIED_OPERATIONS: Final = 1024
 """The limits of the cost classes. A lock may read one range in both branches."""
 _DELETION_COPIES: Final = 3
 _RECORD_BYTES: Final = 70
@@ -75,58 +74,28 @@ class Classification(NamedTuple):
 _OPEN: Final = Classification(CostClass.OPEN, None, [])
 
 
-def classify(request: TxnRequest) -> Classification:
-    """Returns the cost class of a transaction, without reading the state."""
-    compares, success, failure = request.compare, request.success, request.failure
-    if len(compares) + len(success) + len(failure) > _CLASSIFIED_OPERATIONS:
+def classify(kind: int, payload: bytes) -> Classification:
+    """Returns the cost class of a command of one of the MEASURED_KINDS, without reading the
+    state."""
+    outline = outline_of(kind, payload)
+    if outline is None or outline.copied_values:
         return _OPEN
-    compared_values = 0
-    # Slices are faster to iterate, because protobuf ends an iteration by raising IndexError.
-    for compare in compares[:]:
-        if compare.range_end:
+    compared_values, values = outline.compared_values, outline.returned_values
+    reads, deletes = outline.range_reads, outline.range_deletes
+    for read in reads:
+        if read.sort_target == RangeRequest.VALUE or not (read.limit > 0 or read.count_only):
             return _OPEN
-        compared_values += compare.target == Compare.VALUE
-
-    values = growth_bytes = 0
-    reads: list[RangeRequest] = []
-    deletes: list[DeleteRangeRequest] = []
-    for operation in success[:] + failure[:]:
-        kind = operation.WhichOneof("request")
-        if kind == "request_put":
-            put = operation.request_put
-            if put.ignore_value:
-                return _OPEN
-            values += put.prev_kv
-            growth_bytes += put_cost(put)
-        elif kind == "request_range":
-            read = operation.request_range
-            if not read.range_end:
-                values += 1
-            elif read.sort_target == RangeRequest.VALUE or not (read.limit > 0 or read.count_only):
-                return _OPEN
-            else:
-                values += max(read.limit, 0)
-                reads.append(read)
-        elif kind == "request_delete_range":
-            delete = operation.request_delete_range
-            if not delete.range_end:
-                values += delete.prev_kv
-            elif delete.prev_kv:
-                return _OPEN
-            else:
-                deletes.append(delete)
-        elif kind == "request_txn":
-            return _OPEN
+        values += max(read.limit, 0)
 
     if compared_values > DIRECT_VALUES or values > _BOUNDED_VALUES or len(reads) > _BOUNDED_RANGES:
         return _OPEN
-    if overlapping_deletes(deletes):
+    if deletes and (any(each.prev_kv for each in deletes) or overlapping_deletes(deletes)):
         return _OPEN
     ranges = [(each.key, each.range_end) for each in reads]
     ranges += [(each.key, each.range_end) for each in deletes]
     if compared_values + values > DIRECT_VALUES or any(each.revision for each in reads):
         return Classification(CostClass.BOUNDED, None, ranges)
-    estimate = Estimate(growth_bytes, compared_values + values)
+    estimate = Estimate(outline.put_bytes, compared_values + values)
     return Classification(CostClass.BOUNDED if ranges else CostClass.DIRECT, estimate, ranges)
 
 

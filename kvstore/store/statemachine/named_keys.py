@@ -8,11 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from google.protobuf.message import DecodeError
-
-from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, TxnRequest
 from kvstore.store.statemachine.auth.principal import split
 from kvstore.store.statemachine.command import CommandKind, batch_length, decode
+from kvstore.store.statemachine.txn_outline import TxnOutline, outline_of
 from kvstore.store.statemachine.znodes.payloads import payload_weight
 from raft.types import Entry, EntryKind
 
@@ -21,8 +19,6 @@ _SMALL_TXN_OPERATIONS: Final = 128
 _SMALL_TXN_VALUES: Final = 6
 """A transaction with at most these numbers of compares, operations and values to read is fast in
 any state."""
-
-_VALUE: Final = Compare.VALUE
 
 
 def keys_named(
@@ -53,43 +49,26 @@ def keys_named(
         return batch_length(payload)
     if kind == CommandKind.ZNODES:
         return payload_weight(payload, is_cached) if payload and not is_indexing else 0
-    try:
-        if kind == CommandKind.DELETE_RANGE:
-            return 0 if DeleteRangeRequest.FromString(payload).range_end else 1
-        if kind != CommandKind.TXN:
-            return 0
-        keys, ranges = _keys_in(TxnRequest.FromString(payload))
-    except DecodeError:
+    if kind not in (CommandKind.DELETE_RANGE, CommandKind.TXN):
         return 0
-    if not ranges:
+    outline = outline_of(kind, payload)
+    if outline is None or not _is_small(outline):
+        return 0
+    keys = max(outline.operations, 1)
+    if not outline.range_reads:
         return keys
+    ranges = [(read.key, read.range_end) for read in outline.range_reads]
     if len(ranges) > 2 or ranges[0] != ranges[-1] or is_cheap is None:
         return 0  # Only one range is examined. A lock reads it in both branches.
     return keys + _SMALL_TXN_MAX if is_cheap(request_id, *ranges[0]) else 0
 
 
-def _keys_in(request: TxnRequest) -> tuple[int, list[tuple[bytes, bytes]]]:
-    """Returns `keys_named` regardless of range reads, and the key and range end of those reads."""
-    compares, success, failure = request.compare, request.success, request.failure
-    operations = max(len(success), len(failure))
-    if operations > _SMALL_TXN_OPERATIONS or len(compares) > _SMALL_TXN_MAX:
-        return 0, []
-    # Slices are faster to iterate, because protobuf ends an iteration by raising IndexError.
-    ranges, values = [], 0
-    for compare in compares[:]:
-        if compare.range_end:
-            return 0, []
-        values += compare.target == _VALUE
-    for op in success[:] + failure[:]:
-        if op.HasField("request_put"):
-            values += (put := op.request_put).prev_kv or put.ignore_value
-        elif op.HasField("request_range"):
-            read = op.request_range
-            values += 1
-            if read.range_end:
-                ranges.append((read.key, read.range_end))
-        elif not op.HasField("request_delete_range") or op.request_delete_range.range_end:
-            return 0, []
-        else:
-            values += op.request_delete_range.prev_kv
-    return (max(operations, 1), ranges) if values <= _SMALL_TXN_VALUES else (0, [])
+def _is_small(outline: TxnOutline) -> bool:
+    """Returns whether a transaction is fast in any state, apart from the ranges that it reads."""
+    values = outline.compared_values + outline.returned_values + outline.copied_values
+    return (
+        outline.compares <= _SMALL_TXN_MAX
+        and outline.operations <= _SMALL_TXN_OPERATIONS
+        and values + len(outline.range_reads) <= _SMALL_TXN_VALUES
+        and not outline.range_deletes
+    )

@@ -33,6 +33,17 @@ from kvstore.store.statemachine.tables import Version, floor_of, range_bounds, r
 from kvstore.store.statemachine.wire import simple_puts
 from kvstore.store.statemachine.write_txn import ABSENT, PendingState
 
+# Looking these up in their class takes longer than evaluating a compare.
+_BY_VALUE: Final[int] = Compare.VALUE
+_BY_VERSION: Final[int] = Compare.VERSION
+_BY_CREATE: Final[int] = Compare.CREATE
+_BY_MOD: Final[int] = Compare.MOD
+_BY_LEASE: Final[int] = Compare.LEASE
+_EQUAL: Final[int] = Compare.EQUAL
+_NOT_EQUAL: Final[int] = Compare.NOT_EQUAL
+_GREATER: Final[int] = Compare.GREATER
+_LESS: Final[int] = Compare.LESS
+
 _HEADER: Final = 1
 _PREV_KV: Final = b"\x12"
 _PREV_KVS: Final = b"\x1a"
@@ -127,7 +138,7 @@ def choose_path(
 def _holds(reader: RangeReader, compare: Compare, context: _TxnContext) -> Job[bool]:
     """Evaluates one compare against every key in its range, or against an absent key if none."""
     txn, revision = reader.txn, reader.revision
-    by_value = compare.target == Compare.VALUE
+    by_value = compare.target == _BY_VALUE
     if not compare.range_end:
         version = newest(txn, compare.key, revision)
         if version is None:
@@ -160,41 +171,37 @@ def _value(kv: bytes) -> bytes:
 
 def _absent_holds(compare: Compare) -> bool:
     # A value compare fails for a missing key, which on the wire is the same as an empty value.
-    return compare.target != Compare.VALUE and _version_holds(compare, ABSENT, b"")
+    return compare.target != _BY_VALUE and _version_holds(compare, ABSENT, b"")
 
 
 def _version_holds(compare: Compare, version: Version, value: bytes) -> bool:
     """Evaluates one compare for one key. An unset operand is zero or empty."""
-    match compare.target:
-        case Compare.VALUE:
-            return _compares(compare.result, value, compare.value)
-        case Compare.VERSION:
-            return _compares(compare.result, version.version, compare.version)
-        case Compare.CREATE:
-            return _compares(compare.result, version.create, compare.create_revision)
-        case Compare.MOD:
-            return _compares(compare.result, version.main, compare.mod_revision)
-        case Compare.LEASE:
-            return _compares(compare.result, version.lease, compare.lease)
-        case _:
-            # etcd treats an unknown target as equal.
-            return _compares(compare.result, 0, 0)
+    target: int = compare.target
+    result: int = compare.result
+    if target == _BY_VALUE:
+        return _compares(result, value, compare.value)
+    if target == _BY_VERSION:
+        return _compares(result, version.version, compare.version)
+    if target == _BY_CREATE:
+        return _compares(result, version.create, compare.create_revision)
+    if target == _BY_MOD:
+        return _compares(result, version.main, compare.mod_revision)
+    if target == _BY_LEASE:
+        return _compares(result, version.lease, compare.lease)
+    return _compares(result, 0, 0)  # etcd treats an unknown target as equal.
 
 
 def _compares(result: int, actual: Any, expected: Any) -> bool:
     """Compares two integers or two byte strings."""
-    match result:
-        case Compare.EQUAL:
-            return bool(actual == expected)
-        case Compare.NOT_EQUAL:
-            return bool(actual != expected)
-        case Compare.GREATER:
-            return bool(actual > expected)
-        case Compare.LESS:
-            return bool(actual < expected)
-        case _:
-            # etcd treats an unknown result operator as true.
-            return True
+    if result == _EQUAL:
+        return bool(actual == expected)
+    if result == _NOT_EQUAL:
+        return bool(actual != expected)
+    if result == _GREATER:
+        return bool(actual > expected)
+    if result == _LESS:
+        return bool(actual < expected)
+    return True  # etcd treats an unknown result operator as true.
 
 
 def _check_put(pending: PendingState, request: PutRequest) -> None:
@@ -269,7 +276,7 @@ def _compare_fast(pending: PendingState, request: TxnRequest) -> bool | None:
             if version is None:
                 holds = _absent_holds(compare)
             else:
-                by_value = compare.target == Compare.VALUE
+                by_value = compare.target == _BY_VALUE
                 value = _value(pending.stored(version)) if by_value else b""
                 if len(value) > _OPERATION_BYTES:
                     return None

@@ -97,7 +97,7 @@ class WriteSurveyor:
             return OWN_SIZE
         if len(payload) > _CLASSIFIED_BYTES:
             return None
-        _, estimate, ranges = classify(as_txn(kind, payload))
+        _, estimate, ranges = classify(kind, payload)
         return None if estimate is None or (ranges and not self._are_short(ranges)) else estimate
 
     @property
@@ -146,7 +146,7 @@ class WriteSurveyor:
         request = as_txn(kind, payload)
         if view.auth.enabled:  # The cost would reveal something about the keys.
             yield from view.permit_txn(principal, request)
-        is_open = classify(request).cost_class is CostClass.OPEN
+        is_open = classify(kind, payload).cost_class is CostClass.OPEN
         known = None if is_open else self._known_extents()
 
         if is_brief:

@@ -179,7 +179,7 @@ USUAL = {
 
 @pytest.mark.parametrize("name", USUAL)
 def test_usual_requests_need_no_allowance(name):
-    cost_class, estimate, ranges = classify(USUAL[name])
+    cost_class, estimate, ranges = classify(CommandKind.TXN, USUAL[name].SerializeToString())
     has_ranges = name in ("a lock", "deleting prefixes")
     assert cost_class is (CostClass.BOUNDED if has_ranges else CostClass.DIRECT)
     assert isinstance(estimate, Estimate)
@@ -198,4 +198,4 @@ def test_usual_requests_need_no_allowance(name):
     ],
 )
 def test_requests_whose_cost_can_grow_need_an_allowance(request_):
-    assert classify(request_).cost_class is CostClass.OPEN
+    assert classify(CommandKind.TXN, request_.SerializeToString()).cost_class is CostClass.OPEN
