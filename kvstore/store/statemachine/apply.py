@@ -240,7 +240,8 @@ class ApplyBatch:
         try:
             next(job)
         except StopIteration as stop:
-            result = ApplyResult(self._request_id, self._pending.reading_revision, stop.value)
+            revision = self._pending.reading_revision
+            result = new_result((self._request_id, revision, stop.value, None, None, False))
         except EtcdError as error:
             detach(error)
             result = ApplyResult(self._request_id, self._pending.revision, error=error)

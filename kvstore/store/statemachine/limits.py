@@ -47,10 +47,11 @@ keys divided by this, or once requests have passed that many."""
 DEAD_STEP_KEYS = SLICE_RECORDS // 2
 """The number of deleted keys that one step of that scan covers, at two versions each."""
 
-VERSION_CACHE_ENTRIES = 16_384
+VERSION_CACHE_ENTRIES = 32_768
 VERSION_KEY_BYTES = 256
-"""The capacity and maximum key length of the cache of latest versions, which speeds up the next
-write to a key. It takes at most about 12 MB, or 26 MB with decoded znodes."""
+"""The capacity and maximum key length of the cache of latest versions, which saves the next write
+to a key a search and the verification of its pages. It takes at most about 24 MB, or 52 MB with
+decoded znodes."""
 
 COUNT_CACHE_ENTRIES = 256
 """The number of cached range counts. A client may page through a range at a much older revision."""

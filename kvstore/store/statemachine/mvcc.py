@@ -26,6 +26,7 @@ from kvstore.store.statemachine.tables import (
 )
 from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.store import ReadTxn
+from raft.types import new_tuple
 
 LiveVersion = tuple[bytes, bytes]
 """A live version: its key and record in `keys`."""
@@ -86,7 +87,8 @@ def walk(
         position, left = _scan_run(txn, (position, stop), floor, found, (want, left))
         if left <= 0 or (want is not None and len(found) >= want):
             break
-    return ScanStep(found, position)
+    step: ScanStep = new_tuple(ScanStep, (found, position))
+    return step
 
 
 def _scan_run(

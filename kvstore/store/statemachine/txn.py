@@ -32,6 +32,7 @@ from kvstore.store.statemachine.reads.ranges import RangeReader
 from kvstore.store.statemachine.tables import Version, floor_of, range_bounds, read_version
 from kvstore.store.statemachine.wire import simple_puts
 from kvstore.store.statemachine.write_txn import ABSENT, PendingState
+from raft.types import new_tuple
 
 # Looking these up in their class takes longer than evaluating a compare.
 _BY_VALUE: Final[int] = Compare.VALUE
@@ -132,7 +133,8 @@ def choose_path(
         elif kind == "request_range" and body.revision:
             context.revisions.append(body.revision)
         ops.append((kind, body))
-    return TxnPath(succeeded, ops)
+    path: TxnPath = new_tuple(TxnPath, (succeeded, ops))
+    return path
 
 
 def _holds(reader: RangeReader, compare: Compare, context: _TxnContext) -> Job[bool]:

@@ -110,6 +110,7 @@ class PendingState:
         "_committed_leases",
         "_dead",
         "_journaled",
+        "_put_record",
         "_versions",
         "applied",
         "auth_enabled",
@@ -150,6 +151,7 @@ class PendingState:
         Looking up a key's version costs more than writing the next one.
         """
         self.txn = txn
+        self._put_record: Callable[[str, bytes, bytes, bytes], None] = txn.put
         self._versions = versions
         txn.index = self._dead = dead
         self.config = config
@@ -207,7 +209,9 @@ class PendingState:
     def reader(self) -> RangeReader:
         """Returns a reader that sees the current request's own changes."""
         lost_revisions = self.state.incarnation.lost_revisions
-        return RangeReader(self.txn, self.reading_revision, self.compact_revision, lost_revisions)
+        fields = self.txn, self.reading_revision, self.compact_revision, lost_revisions
+        reader: RangeReader = new_tuple(RangeReader, (*fields, None, None, None))  # has no caches
+        return reader
 
     def finish_request(self) -> None:
         """Finishes a request. If it changed any keys, the revision advances."""
@@ -319,9 +323,10 @@ class PendingState:
         at = revision_key(main, sub)
         self.puts += 1
         self.written_bytes += len(kv)
-        txn.put(REVISIONS, at, kv)
+        self._put_record(REVISIONS, at, kv, b"")
         written = Version(at, create, version, lease, ordered + stamp_of(at))
-        txn.put(KEYS, written.record_key, version_record(create, version, lease), successor)
+        record = version_record(create, version, lease)
+        self._put_record(KEYS, written.record_key, record, successor)
         if lease != old_lease:
             if old_lease:
                 txn.delete(LEASE_KEYS, lease_id(old_lease) + key)

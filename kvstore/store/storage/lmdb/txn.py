@@ -435,10 +435,24 @@ class LmdbReadTxn:
         return cursor
 
 
+class _TableWriter:
+    """A table and its cursor in the write transaction. Every put calls several of the cursor's
+    methods, so they are looked up only once."""
+
+    __slots__ = ("cursor", "key", "next", "put", "spec")
+
+    def __init__(self, spec: LmdbTable, cursor: Any) -> None:
+        self.spec = spec
+        self.cursor = cursor
+        self.put: Any = cursor.put
+        self.next: Any = cursor.next
+        self.key: Any = cursor.key
+
+
 class LmdbWriteTxn(LmdbReadTxn):
     """The write transaction; implements `store.WriteTxn`."""
 
-    __slots__ = ("_large_bytes", "_on_end", "_open", "_publish")
+    __slots__ = ("_large_bytes", "_on_end", "_open", "_publish", "_writers")
 
     def __init__(
         self,
@@ -455,10 +469,15 @@ class LmdbWriteTxn(LmdbReadTxn):
         self._publish = publish
         self._open = True
         self._large_bytes = 0
+        self._writers: dict[str, _TableWriter] = {}
 
     def put(self, table: str, key: bytes, value: bytes, successor: bytes = b"") -> None:
-        spec = self._tables[table]
         try:
+            writer = self._writers.get(table)
+            if writer is None:
+                spec = self._tables[table]
+                writer = self._writers[table] = _TableWriter(spec, self._cursor(spec))
+            spec = writer.spec
             if 0 < len(key) <= KEY_BYTES_MAX:
                 if len(value) <= _COPIED_BYTES_MAX:
                     crc: int = _extend(spec.seed, key + value)
@@ -466,29 +485,27 @@ class LmdbWriteTxn(LmdbReadTxn):
                     crc = _extend(_extend(spec.seed, key), value)
                     self._large_bytes += len(value) if len(value) >= LARGE_VALUE_BYTES else 0
                 stored = value + crc.to_bytes(4, "little")
-                cursor = self._cursor(spec)
                 # In append mode, LMDB returns False if the key does not sort last.
-                if not spec.grows or not cursor.put(key, stored, True, True, True):
-                    self._insert(spec, cursor, key, stored, successor)
+                if not spec.grows or not writer.put(key, stored, True, True, True):
+                    self._insert(writer, key, stored, successor)
             else:
                 _check_long(spec, key)
                 self._long(spec).put(key, value)
         except lmdb.Error as error:
             self._abort_and_fail(f"writing to table {table}", error)
 
-    def _insert(
-        self, spec: LmdbTable, cursor: Any, key: bytes, stored: bytes, successor: bytes
-    ) -> None:
+    def _insert(self, writer: _TableWriter, key: bytes, stored: bytes, successor: bytes) -> None:
         """Writes a record and verifies its neighbors, like `_check_around` but with one search.
 
         A corrupt key could send the record to a position where lookups miss it. The transaction is
         then aborted. A record that directly precedes its expected successor is in its place.
         """
-        cursor.put(key, stored)
+        spec, cursor = writer.spec, writer.cursor
+        writer.put(key, stored)
         try:
-            if not cursor.next():
+            if not writer.next():
                 cursor.last()
-            elif successor and cursor.key() == successor:
+            elif successor and writer.key() == successor:
                 return
             elif _verified_key(spec, cursor) > key:
                 cursor.prev()
