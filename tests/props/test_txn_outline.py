@@ -54,12 +54,16 @@ def expected(txn):
     return counts, tuple([each for each in kind if each.range_end] for kind in (reads, deletes))
 
 
+def ranges_of(outline):
+    return [RangeRequest.FromString(each) for each in outline.range_reads], outline.range_deletes
+
+
 @given(TXNS)
 def test_outline_equals_the_decoded_request(txn):
     outline = outline_of(CommandKind.TXN, txn.SerializeToString())
     counts, ranges = expected(txn)
     assert {name: getattr(outline, name) for name in counts} == counts
-    assert (outline.range_reads, outline.range_deletes) == ranges
+    assert ranges_of(outline) == ranges
 
 
 @given(TXNS, st.lists(st.tuples(st.integers(0, 60), st.integers(0, 255)), min_size=1, max_size=2))
@@ -75,7 +79,7 @@ def test_outline_of_changed_bytes_understates_nothing(txn, changes):
     if outline is not None:
         counts, ranges = expected(decoded)
         assert all(getattr(outline, name) >= count for name, count in counts.items())
-        assert (outline.range_reads, outline.range_deletes) == ranges
+        assert ranges_of(outline) == ranges
         assert not any(each.range_end for each in decoded.compare)
         assert not any(
             each.HasField("request_txn") for each in [*decoded.success, *decoded.failure]

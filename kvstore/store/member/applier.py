@@ -28,6 +28,7 @@ from typing import Final
 
 from kvstore.base import faults
 from kvstore.base.metrics import FastHistogram, exponential
+from kvstore.pb.rpc_pb2 import RangeRequest
 from kvstore.store.member.leases.countdown import CheckpointCountdown
 from kvstore.store.member.leases.lessor import Lessor
 from kvstore.store.member.limits import (
@@ -45,6 +46,7 @@ from kvstore.store.member.limits import (
     HELD_TICKS,
     LONG_BATCH_SLICES,
     SLOW_APPLY_S,
+    SMALL_BATCH_BYTES,
 )
 from kvstore.store.member.log_memory import LogMemory
 from kvstore.store.member.observers import Observers
@@ -184,7 +186,7 @@ class Applier:
         quota_bytes = self.machine.config.quota_bytes
         if quota_bytes <= 0:
             return APPLY_BATCH_BYTES
-        return min(APPLY_BATCH_BYTES, max(2 * quota_bytes // _QUOTA_STEPS, 2 * HELD_BATCH_BYTES))
+        return min(APPLY_BATCH_BYTES, max(2 * quota_bytes // _QUOTA_STEPS, 2 * SMALL_BATCH_BYTES))
 
     @property
     def commit_stalled(self) -> bool:
@@ -314,7 +316,8 @@ class Applier:
         """
         entries, machine = self._entries, self.machine
         size_bytes = self._batch_bytes
-        if len(entries) > HELD_BATCH_ENTRIES or size_bytes > HELD_BATCH_BYTES:
+        max_changes = min(HELD_BATCH_ENTRIES, self._max_held_entries)
+        if len(entries) > max_changes or size_bytes > HELD_BATCH_BYTES:
             return False
         changes = 0
         is_cached: Callable[[bytes], bool] = machine.is_cached
@@ -323,7 +326,7 @@ class Applier:
             if entry.data[:1] != _PUT or entry.kind != EntryKind.NORMAL:
                 named = keys_named(entry, self._is_cheap_read, machine.is_indexing, is_cached)
             changes += named
-            if not named or changes > HELD_BATCH_ENTRIES:
+            if not named or changes > max_changes:
                 return False
             if kind_of(entry.data) != _ZNODES:
                 # It may overwrite a znode, which a later entry would then have to decode again.
@@ -331,11 +334,12 @@ class Applier:
         self._held_entries += changes + size_bytes // HELD_ENTRY_BYTES
         return True
 
-    def _is_cheap_read(self, request_id: int, key: bytes, range_end: bytes) -> bool:
+    def _is_cheap_read(self, request_id: int, encoded: bytes) -> bool:
         if request_id not in self._proposals.waiting:
             return True  # Only the member that responds executes a transaction's reads.
+        read = RangeRequest.FromString(encoded)
         with self.machine.peek() as view:
-            return view.is_small_range(key, range_end)
+            return view.is_small_range(read.key, read.range_end)
 
     def _commit(self, batch: ApplyBatch) -> None:
         """Commits the batch, in the background if it was restarted as a long batch."""
@@ -366,7 +370,7 @@ class Applier:
         limit = 1 if faults.maybe("apply.one_entry") else APPLY_BATCH_ENTRIES
         max_bytes, quota_bytes = APPLY_BATCH_BYTES, self.machine.config.quota_bytes
         if quota_bytes > 0:
-            max_bytes = HELD_BATCH_BYTES if self.machine.is_sweep_behind(1) else max_bytes
+            max_bytes = SMALL_BATCH_BYTES if self.machine.is_sweep_behind(1) else max_bytes
             max_bytes = min(max_bytes, quota_bytes // _QUOTA_STEPS + 1)
         while queue and len(entries) < limit and size < max_bytes:
             entry = queue.popleft()

@@ -88,17 +88,21 @@ APPLY_SLICE_OPERATIONS = 512
 APPLY_SLICE_S = 0.01
 """A slice, or a held batch, also ends after this time. Small entries can read large values."""
 
-HELD_BATCH_ENTRIES = APPLY_SLICE_OPERATIONS // 2
-HELD_BATCH_BYTES = 256 * 1024
+SMALL_BATCH_BYTES = 256 * 1024
+"""The size of a batch while the sweep of compacted versions must catch up."""
+
+HELD_BATCH_ENTRIES = APPLY_BATCH_CHANGES
+HELD_BATCH_BYTES = 512 * 1024
 """Limits on a held batch. A larger one is worth its own store commit."""
-HELD_ENTRIES = 2_048
+HELD_ENTRIES = 4_096
 HELD_ENTRY_BYTES = 4_096
 """The maximum number of held entries, and the size that counts as one entry. Each dirties at
-most about one page of the key index, so their commit takes about one slice."""
+most about one page of the key index, so their commit takes about APPLY_SLICE_S."""
 HELD_TICKS = 10
-HELD_TICK_ENTRIES = 256
+HELD_TICK_ENTRIES = 1_024
 """While writes continue, entries are held for up to this many ticks, or until a tick finds this
-many. A commit rewrites a dozen pages, however few entries it contains."""
+many. A commit rewrites and verifies the pages above every changed leaf, so larger ones are cheaper
+per entry."""
 
 SLOW_APPLY_S = 0.1
 """The duration above which an apply counts as slow, as in etcd."""

@@ -81,7 +81,8 @@ def classify(kind: int, payload: bytes) -> Classification:
     if outline is None or outline.copied_values:
         return _OPEN
     compared_values, values = outline.compared_values, outline.returned_values
-    reads, deletes = outline.range_reads, outline.range_deletes
+    reads = [RangeRequest.FromString(each) for each in outline.range_reads]
+    deletes = outline.range_deletes
     for read in reads:
         if read.sort_target == RangeRequest.VALUE or not (read.limit > 0 or read.count_only):
             return _OPEN

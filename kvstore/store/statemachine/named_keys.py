@@ -23,7 +23,7 @@ any state."""
 
 def keys_named(
     entry: Entry,
-    is_cheap: Callable[[int, bytes, bytes], bool] | None = None,
+    is_cheap: Callable[[int, bytes], bool] | None = None,
     is_indexing: bool = False,
     is_cached: Callable[[bytes], bool] = lambda _key: False,
 ) -> int:
@@ -31,8 +31,8 @@ def keys_named(
 
     The entry must affect nothing but those keys and their own leases. A lease grant counts as one
     key. Otherwise the result is 0: the entry does not operate on keys, or it has ranges or very
-    many keys and may be slow. A transaction may read a range if `is_cheap` accepts the request ID,
-    key and range end. While the member `is_indexing` deleted keys, deleting a znode may have to
+    many keys and may be slow. A transaction may read a range if `is_cheap` accepts the request ID
+    and the encoded read. While the member `is_indexing` deleted keys, deleting a znode may have to
     pass its former children.
 
     For ZooKeeper operations and `is_cached`, see `payload_weight`.
@@ -55,12 +55,12 @@ def keys_named(
     if outline is None or not _is_small(outline):
         return 0
     keys = max(outline.operations, 1)
-    if not outline.range_reads:
+    reads = outline.range_reads
+    if not reads:
         return keys
-    ranges = [(read.key, read.range_end) for read in outline.range_reads]
-    if len(ranges) > 2 or ranges[0] != ranges[-1] or is_cheap is None:
+    if len(reads) > 2 or reads[0] != reads[-1] or is_cheap is None:
         return 0  # Only one range is examined. A lock reads it in both branches.
-    return keys + _SMALL_TXN_MAX if is_cheap(request_id, *ranges[0]) else 0
+    return keys + _SMALL_TXN_MAX if is_cheap(request_id, reads[0]) else 0
 
 
 def _is_small(outline: TxnOutline) -> bool:

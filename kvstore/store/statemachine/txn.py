@@ -232,7 +232,8 @@ def write_txn(pending: PendingState, request: TxnRequest, payload: bytes) -> byt
     incarnation = pending.state.incarnation
     if incarnation.must_exceed and (incarnation.delays_sessions or not compare_result):
         _check_lock_after_restore(pending, request)
-    puts = None if compare_result is None else simple_puts(payload, compare_result)
+    skips_reads = not pending.needs_response
+    puts = None if compare_result is None else simple_puts(payload, compare_result, skips_reads)
     if puts is None:
         return _write_txn(pending, request, compare_result)
     for _, _, lease in puts:

@@ -11,7 +11,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvstore.base.protobuf_wire import read_varint
-from kvstore.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.quota import PUT_OVERHEAD_BYTES
 
@@ -100,7 +100,8 @@ class TxnOutline:
         """The puts with `ignore_value`."""
         self.put_bytes = 0
         """What the other puts add to the store."""
-        self.range_reads: list[RangeRequest] = []
+        self.range_reads: list[bytes] = []
+        """Encoded RangeRequests, which only the member that responds needs to decode."""
         self.range_deletes: list[DeleteRangeRequest] = []
 
 
@@ -185,7 +186,7 @@ def _add_read(outline: TxnOutline, read: _Fields) -> None:
         if read.tag == _RANGE_END:
             is_range = read.value > 0
     if is_range:
-        outline.range_reads.append(RangeRequest.FromString(read.data[start : read.end]))
+        outline.range_reads.append(read.data[start : read.end])
     else:
         outline.returned_values += 1
 

@@ -15,6 +15,8 @@ _MOD: Final = 0x18
 """The tag of a pair's mod_revision field."""
 _SHORT_KEY_END: Final = 2 + 0x7F
 """A pair's key ends at offset (second byte + 2), provided that the result does not exceed this."""
+_RANGE_OPTIONS: Final = bytes(field << 3 for field in (3, *range(5, 14)))
+"""The tags of a RangeRequest's numbers and flags, except `revision`."""
 _TXN_FIELDS_MAX: Final = 3 * 128
 """The compares and operations that `simple_puts` reads: three lists of the default maximum."""
 
@@ -76,11 +78,15 @@ def is_first_version(kv: bytes, mod_bytes: int) -> bool:
     return kv[key_end + mod_bytes + 1] == _MOD and kv[key_end + 2 * mod_bytes + 3] == 1
 
 
-def simple_puts(txn: bytes, success: bool) -> list[tuple[bytes, bytes, int]] | None:
+def simple_puts(
+    txn: bytes, success: bool, skips_reads: bool = False
+) -> list[tuple[bytes, bytes, int]] | None:
     """Returns the key, value and lease of each put in one branch of a well-formed TxnRequest.
 
     Returns None if the branch has other operations or options, or if the request is long or has an
     unusual encoding. Protobuf allocates two objects per put, and looks up each field by name.
+
+    With `skips_reads`, the branch may also read the latest revision, which cannot fail.
     """
     puts: list[tuple[bytes, bytes, int]] = []
     end = 0
@@ -93,13 +99,25 @@ def simple_puts(txn: bytes, success: bool) -> list[tuple[bytes, bytes, int]] | N
         at, end = _field_span(txn, end, len(txn), tag)
         if end > len(txn):  # Protobuf ignores the highest bits of a length.
             break
-        if tag == (0x12 if success else 0x1A):
+        if tag == (0x12 if success else 0x1A) and not (skips_reads and _reads_latest(txn, at, end)):
             at, put_end = _field_span(txn, at, end, 0x12)
             put = _simple_put_at(txn, at, end) if put_end == end else None
             if put is None:
                 break
             puts.append(put)
     return None
+
+
+def _reads_latest(data: bytes, start: int, end: int) -> bool:
+    """Returns whether a RequestOp is certainly a range without a revision."""
+    at, range_end = _field_span(data, start, end, 0x0A)
+    if at == start or range_end != end:
+        return False
+    at = _field_span(data, at, end, 0x0A)[1]  # key
+    at = _field_span(data, at, end, 0x12)[1]  # range_end
+    while at < end and data[at] in _RANGE_OPTIONS:
+        at = read_varint(data, at + 1, end)[1]
+    return at == end
 
 
 def simple_put(request: bytes) -> tuple[bytes, bytes, int] | None:

@@ -108,6 +108,23 @@ def test_simple_puts_reads_either_branch() -> None:
     assert simple_puts(TxnRequest(success=ops[:1] * 385).SerializeToString(), True) is None
 
 
+def test_simple_puts_skips_only_reads_that_cannot_fail() -> None:
+    put = bytes_field(2, bytes_field(2, b"\x0a\x01k"))
+    fields = [b"", b"\x0a\x01a", b"\x12\x01z", int_field(3, 1), int_field(13, -1)]
+    fields += [int_field(4, 9), b"\xa0\x00\x09"]  # two spellings of a revision
+    skipped = 0
+    for chosen in product(fields, repeat=3):
+        txn = put + bytes_field(2, bytes_field(1, b"".join(chosen)))
+        assert simple_puts(txn, True) is None
+        if (puts := simple_puts(txn, True, skips_reads=True)) is not None:
+            assert puts == [(b"k", b"", 0)]
+            assert TxnRequest.FromString(txn).success[1].request_range.revision == 0
+            skipped += 1
+    assert skipped > 50
+    for operation in (b"", bytes_field(3, b""), bytes_field(1, b"") + bytes_field(3, b"")):
+        assert simple_puts(put + bytes_field(2, operation), True, skips_reads=True) is None
+
+
 def test_simple_puts_agrees_with_protobuf_on_any_order_of_fields() -> None:
     fields = [b"", b"\x0a\x01k", b"\x0a\x81\x00K", b"\x12\x01v", b"\x18\x07", int_field(3, -1)]
     fields += [int_field(number, 1) for number in (4, 5, 6, 7)]
