@@ -70,7 +70,7 @@ def test_buffered_writes_are_limited_by_count_size_and_age() -> None:
 
 
 @pytest.mark.parametrize(
-    ("size", "ticks"), [(1, HELD_TICKS), (HELD_ENTRY_BYTES * (HELD_TICK_ENTRIES // 8), 8)]
+    ("size", "ticks"), [(1, HELD_TICKS), (HELD_ENTRY_BYTES * (HELD_TICK_ENTRIES // 9 + 1), 9)]
 )
 def test_steady_writes_share_a_commit_across_ticks(size: int, ticks: int) -> None:
     cluster = Cluster(1)
