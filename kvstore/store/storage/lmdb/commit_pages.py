@@ -108,7 +108,7 @@ class CommitPages:
 
     def verify_free_list(self) -> None:
         """Verifies the list from which the next commit takes its pages."""
-        self._checksums.verify_all(self._free_list_pages, self.transaction)
+        self._checksums.verify_all(list(self._free_list_pages), self.transaction)
 
     def verify_all(self, skipped: Collection[str]) -> None:
         """Verifies every page that has a checksum, but only the last leaf of a `skipped` database.
@@ -120,10 +120,10 @@ class CommitPages:
         for name in skipped:
             self.verify_range(name, _AFTER_ALL_KEYS, None, None)
         for depth, root in [tree for name, tree in self._tables.items() if name not in skipped]:
-            numbers = {root}
+            numbers = [root]
             for _ in range(depth - _LEAVES):
                 pages = [self._checksums.verified(each, self.transaction) for each in numbers]
-                numbers = {child for page in pages for child in self._format.children(page)}
+                numbers = [child for page in pages for child in self._format.children(page)]
             if depth:
                 self._checksums.verify_all(numbers, self.transaction)
 
@@ -135,9 +135,9 @@ class CommitPages:
             self._main_pages, self._free_list_pages = before._main_pages, before._free_list_pages
 
         changed = self._replace(old_free_list, self._free_list, _OVERFLOW)
-        self._free_list_pages = self._free_list_pages ^ changed
+        self._free_list_pages = self._free_list_pages ^ set(changed)
         changed = self._replace(old_main, self._main, _LEAVES)
-        self._main_pages = list(changed.symmetric_difference(self._main_pages))
+        self._main_pages = list(set(self._main_pages) ^ set(changed))
         for number in self._main_pages:
             page = self._checksums.verified(number, self.transaction)
             for name, tree in self._format.tables(page).items():
@@ -147,36 +147,39 @@ class CommitPages:
             if tree != old:
                 self._replace(old, tree, _LEAVES)
 
-    def _replace(self, old: Tree, new: Tree, lowest: int) -> set[int]:
+    def _replace(self, old: Tree, new: Tree, lowest: int) -> list[int]:
         """Verifies the pages that only the old tree has, and adds those that only the new one has.
 
         Returns both kinds.
         """
         checksums, transaction = self._checksums, self.transaction
         (old_depth, old_root), (new_depth, new_root) = old, new
-        changed: set[int] = set()
+        changed: list[int] = []
         old_pages: set[int] = set()
-        new_pages: set[int] = set()
+        new_pages: list[int] = []
         for level in range(max(old_depth, new_depth), lowest - 1, -1):
             if level == old_depth > 0:
                 old_pages.add(old_root)
             if level == new_depth > 0:
-                new_pages.add(new_root)
-            replaced, added = old_pages - new_pages, new_pages - old_pages
-            changed.update(replaced, added)
+                new_pages.append(new_root)
+            added = [number for number in new_pages if number not in old_pages]
+            old_pages.difference_update(new_pages)
+            replaced = list(old_pages)
+            changed += replaced
+            changed += added
             checksums.verify_all(replaced, transaction - 1)
             checksums.add(added, transaction)
-            old_pages, new_pages = set(), set()
+            old_pages, new_pages = set(), []
             if level > _LEAVES:
                 for number in replaced:
                     old_pages.update(self._branches.remove(number, transaction - 1))
                 for number in added:
-                    new_pages.update(self._branches.add(number, transaction))
+                    new_pages += self._branches.add(number, transaction)
             elif level > lowest:
-                old_pages = self._overflow_pages(replaced, transaction - 1)
+                old_pages.update(self._overflow_pages(replaced, transaction - 1))
                 new_pages = self._overflow_pages(added, transaction)
         return changed
 
-    def _overflow_pages(self, leaves: set[int], transaction: int) -> set[int]:
+    def _overflow_pages(self, leaves: list[int], transaction: int) -> list[int]:
         pages = (self._checksums.verified(number, transaction) for number in leaves)
-        return {number for page in pages for number in self._format.overflow_pages(page)}
+        return [number for page in pages for number in self._format.overflow_pages(page)]

@@ -68,13 +68,17 @@ class PageChecksums:
         memory = self.memory[start : start + self._page_bytes]
         return memory, self._checksums[number], self._written_in[number]
 
-    def verify_all(self, numbers: set[int], transaction: int) -> None:
+    def verify_all(self, numbers: list[int], transaction: int) -> None:
         """Like `verify`, for any number of pages."""
-        for number, found in self._compute(numbers):
-            if found != self._checksums[number] or self._written_in[number] > transaction:
-                self.reject(number, transaction)
+        size = self._page_bytes
+        for run, first, memory in self._load(numbers):
+            for number in run:
+                start = (number - first) * size
+                found = _checksum(memory[start : start + size])
+                if found != self._checksums[number] or self._written_in[number] > transaction:
+                    self.reject(number, transaction)
 
-    def add(self, numbers: set[int], transaction: int) -> None:
+    def add(self, numbers: list[int], transaction: int) -> None:
         """Computes the checksums of pages that `transaction` has written."""
         if numbers and (last := max(numbers)) >= self._file_pages:
             # Reading a mapped page beyond the end of the file would end the process.
@@ -84,9 +88,12 @@ class PageChecksums:
             more = array("Q", [0]) * (self._file_pages - len(self._checksums))
             self._written_in.extend(more)
             self._checksums.extend(more)
-        for number, found in self._compute(numbers):
-            self._checksums[number] = found
-            self._written_in[number] = transaction
+        size = self._page_bytes
+        for run, first, memory in self._load(numbers):
+            for number in run:
+                start = (number - first) * size
+                self._checksums[number] = _checksum(memory[start : start + size])
+                self._written_in[number] = transaction
 
     def reject(self, number: int, transaction: int) -> NoReturn:
         """Fails for a page that is not as it was after `transaction`."""
@@ -94,16 +101,13 @@ class PageChecksums:
             self.fail(f"page {number}", "it was reused while a transaction was reading it")
         self.fail(f"page {number}", "page checksum mismatch")
 
-    def _compute(self, numbers: set[int]) -> Iterator[tuple[int, int]]:
-        """Yields each page's number and current checksum."""
-        size = self._page_bytes
-        is_mapped = len(numbers) <= _MAPPED_PAGES_MAX
-        for run in [list(numbers)] if is_mapped else _runs(sorted(numbers)):
-            first = 0 if is_mapped else run[0]
-            memory = self.memory if is_mapped else self._read(first, run[-1])
-            for number in run:
-                start = (number - first) * size
-                yield number, _checksum(memory[start : start + size])
+    def _load(self, numbers: list[int]) -> Iterator[tuple[list[int], int, memoryview]]:
+        """Yields groups of pages, each with memory that has them and the first page of that."""
+        if len(numbers) <= _MAPPED_PAGES_MAX:
+            yield numbers, 0, self.memory
+            return
+        for run in _runs(sorted(numbers)):
+            yield run, run[0], self._read(run[0], run[-1])
 
     def _read(self, first: int, last: int) -> memoryview:
         """Returns pages of the file. Any that are missing then fail their verification."""
