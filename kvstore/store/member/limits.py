@@ -289,7 +289,8 @@ HISTORY_SLICE_CHANGES = 200
 
 SPACE_CHECK_S = 1.0
 SPACE_WARNING_INTERVAL_S = 3600.0
-"""The check interval without compaction by size, and that of warnings about a filling store."""
+"""The check interval with ample room or without compaction by size, and that of warnings about a
+filling store."""
 JOURNAL_TRIM_RECORDS = 500
 """The maximum number of journal records that one command deletes (about 5 ms)."""
 

@@ -57,6 +57,8 @@ _GROWTH_DIVISOR: Final = 64
 """Growth of a full store by this fraction of the quota shows that other members accept writes."""
 _RESERVED_JOURNAL_DIVISOR: Final = 8
 """The journal does not give way to writes below this fraction of the quota."""
+_AMPLE_ROOM_BYTES: Final = 1024**3
+"""More than writes can add within SPACE_CHECK_S."""
 _MEASURING_S: Final = 0.5
 """How long the history is measured before the member acts on what it knows so far."""
 
@@ -106,6 +108,8 @@ class SpaceManager:
         self._journal_limit_bytes = records_limit_bytes(self._quota_bytes, percent)
         self._full_at_bytes: int | None = None
         """The size at which the store was first seen above its quota, as long as it stays there."""
+        self._room_bytes = 0
+        """How far the store was from its quota and from the disk's limit at the last check."""
         self._is_making_room = False
         self._before_compaction: tuple[int, int, int] | None = None
         """The compact revision, the used bytes and the history's size at the last check."""
@@ -115,7 +119,12 @@ class SpaceManager:
         self._unmarked_alarms: set[int] = set()
         """The members whose quota raised NOSPACE before alarms could be marked as automatic."""
         self._demand_at = self._warn_at = 0.0
-        self._interval_s = SIZE_COMPACTION_CHECK_S if self._by_size else SPACE_CHECK_S
+
+    @property
+    def _interval_s(self) -> float:
+        """The time between checks. They are frequent only if writes could soon fill the store."""
+        is_ample = self._only_when_full and self._room_bytes > _AMPLE_ROOM_BYTES
+        return SIZE_COMPACTION_CHECK_S if self._by_size and not is_ample else SPACE_CHECK_S
 
     async def run(self) -> None:
         """Manages the space until it is canceled."""
@@ -198,6 +207,7 @@ class SpaceManager:
     async def _compact_by_size(self) -> None:
         """Measures the history, and compacts it if that is due."""
         member, policy = self._member, self._policy
+        self._room_bytes = 0
         is_over = member.machine.over_quota(0)
         if is_over and member.machine.swept:
             await member.linearize()  # The state of a member that is catching up proves nothing.
@@ -210,8 +220,11 @@ class SpaceManager:
         self._estimate_new_gaps()
         are_gaps_known = machine.sparse_bytes is not None  # Otherwise, they count as data.
         revision, compacted, used = machine.revision, machine.compact_revision, machine.used_bytes
-        self._headroom.update(used, self._disk.data_limit_bytes)
+        disk_limit_bytes = self._disk.data_limit_bytes
+        self._headroom.update(used, disk_limit_bytes)
         if not (policy.may_be_due(used) or self._headroom.is_short):
+            if not machine.alarms:
+                self._room_bytes = min(self._quota_bytes, disk_limit_bytes) - used
             self._quota.history_bytes, self._quota.live_bytes = 0, used
             self._quota.space_needed.clear()
             self._full_at_bytes, self._is_making_room = None, False
