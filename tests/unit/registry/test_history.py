@@ -273,6 +273,7 @@ async def test_the_index_shrinks_with_a_pruned_journal(tmp_path, monkeypatch):
         assert sum(map(len, history._index._spans.values())) < 25
 
 
+@pytest.mark.patches
 @on_loop
 async def test_an_indexed_query_skips_the_records_of_other_services(tmp_path):
     # Hashes differ in every process, so choose a service in another bucket.

@@ -12,6 +12,7 @@ from kvstore import errors
 from kvstore.errors import EtcdError
 from kvstore.frontends.grpc import validation
 from kvstore.pb import rpc_pb2
+from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.estimates import CostClass, classify
 from kvstore.store.statemachine.jobs import run
 from tests.support.sizes import sized
@@ -140,7 +141,7 @@ def test_fast_path_estimates_only_what_needs_no_measuring() -> None:
         estimate = validation.check_simple_txn(FakeNode(10**9), request, payload, 128)
         if estimate is not None:
             estimated += 1
-            general = classify(request)
+            general = classify(CommandKind.TXN, payload)
             assert general.cost_class is CostClass.DIRECT, request
             assert general.estimate.values == estimate.values
             assert estimate.growth_bytes == run(validation.txn_cost(request))

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
+import struct
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager
 from itertools import product
@@ -34,6 +36,8 @@ from tests.unit.store.member.nodes import Nodes, forget_logs, get, put, running
 
 _SUBPROCESS = "a subprocess copies the store"
 _KEYS = 40
+_PAGE_BYTES = 4096
+_LEAF = 2
 _MARKERS = {"leaf": b"value-1-", "overflow page": b"value-39-", "index": b"k20\0\0"}
 
 
@@ -69,13 +73,24 @@ async def catch_up(nodes: Nodes, leader: Member, name: str) -> None:
     assert not runtime_of(back).opened.files.received_store.exists()
 
 
+def is_in_a_leaf_node(content: bytes, position: int) -> bool:
+    offset = position % _PAGE_BYTES
+    flags, _, nodes_start = struct.unpack_from("=10x3H", content, position - offset)
+    return flags == _LEAF and offset >= nodes_start
+
+
 @contextmanager
 def corrupted(files: MemberFiles, marker: bytes) -> Iterator[None]:
     path = files.received_store.with_name("store.mdb")
     content = path.read_bytes()
-    assert marker in content
+    starts = [each.start() for each in re.finditer(re.escape(marker), content)]
+    if marker == _MARKERS["index"]:
+        # The unused part of any other page can have a stale copy, which its checksum covers too.
+        starts = [start for start in starts if is_in_a_leaf_node(content, start)]
+    assert starts
     with path.open("r+b") as file:
-        file.write(content.replace(marker, marker.upper()))
+        for start in starts:
+            os.pwrite(file.fileno(), marker.upper(), start)
     yield
     with path.open("r+b") as file:
         file.write(content)
