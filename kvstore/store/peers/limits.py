@@ -93,12 +93,16 @@ PING_TIMEOUT_MAX_S: Final = 15.0
 treat all further data as part of one frame."""
 
 CHUNK_BYTES: Final = 256 * 1024
-"""The chunk size of snapshot transfers. Members of version 1.1 reject larger chunks."""
+"""The size of the CHUNK frames for members of version 1.1, which reject larger ones."""
 
 CHUNKS_BATCH_BYTES: Final = 2 * 1024**2
 """The size of received chunks from which they are passed to the threads that write them."""
 
-CHUNKS_QUEUED_BYTES_MAX: Final = 8 * 1024**2
+BATCHES_IN_PROGRESS_MAX: Final = 8
+"""The number of such batches that the threads may hold. The store is thus extracted further while
+the disk writes the snapshot."""
+
+CHUNKS_QUEUED_BYTES_MAX: Final = 4 * 1024**2
 """The size of received chunks above which reading pauses until earlier ones have been written."""
 
 SNAPSHOT_IDLE_S: Final = 15.0

@@ -54,6 +54,7 @@ from kvstore.store.peers.snapshot_transfer import (
     send_snapshot,
 )
 from kvstore.store.peers.wire import (
+    TRANSFERS,
     FrameError,
     FrameKind,
     Hello,
@@ -360,7 +361,7 @@ class Peers:
             return f"member {sender:x} is unknown"
         if unknown and not self.local.admits(sender, hello.peer_urls):
             return f"member {sender:x} is unknown, and its history is not verified"
-        if hello.purpose == Purpose.SNAPSHOT and (it := self._reception) and not it.missing_bytes:
+        if hello.purpose in TRANSFERS and (it := self._reception) and not it.missing_bytes:
             return f"a snapshot from {it.sender:x} is being verified"
         return ""
 

@@ -35,6 +35,7 @@ from kvstore.store.peers.limits import (
 )
 from kvstore.store.peers.window import Acknowledger
 from kvstore.store.peers.wire import (
+    TRANSFERS,
     VERSION,
     FrameError,
     FrameKind,
@@ -58,6 +59,8 @@ if TYPE_CHECKING:
 _LOG = logging.getLogger(__name__)
 
 _QUERY_SERVED: Final = "answered"
+_CONNECTIONS_PER_PEER: Final = 3
+"""One for small messages, one for large ones, and one for a snapshot."""
 
 Handler = Callable[[bytes], Awaitable[bytes]]
 ClusterQueryHandler = Callable[[int], Cluster]
@@ -188,7 +191,7 @@ class PeerServer:
     def register(self, inbound: FramedConnection) -> bool:
         """Registers a new connection. Returns False if the connection limit has been reached."""
         others = 0 if self._peers is None else self._peers.others
-        if len(self._open) >= INBOUND_CONNECTIONS_MAX + len(Purpose) * others:
+        if len(self._open) >= INBOUND_CONNECTIONS_MAX + _CONNECTIONS_PER_PEER * others:
             return False
         self._open[inbound] = None
         return True
@@ -251,7 +254,10 @@ class InboundConnection(_AcceptedConnection):
     # ---- the connection --------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        super().data_received(data)
+        if self._reception is not None and self._reception.is_unframed:
+            self._reception.take(data)
+        else:
+            super().data_received(data)
         if self._received_bytes is not None:
             self._received_bytes.value += len(data)
         if self._acknowledger is not None:
@@ -335,7 +341,7 @@ class InboundConnection(_AcceptedConnection):
         self._received_bytes = self._local.metrics.peer_received_bytes.labels(f"{hello.sender:x}")
         if hello.purpose != Purpose.PEER:
             self._acknowledger = Acknowledger(self.write)
-        if hello.purpose == Purpose.SNAPSHOT:
+        if hello.purpose in TRANSFERS:
             self.set_frame_limit(CHUNK_BYTES + HANDSHAKE_BYTES_MAX)
             self._reception = self._peers.receive_snapshot(self, hello)
         else:

@@ -1,4 +1,4 @@
-"""Transfers snapshot files between members, in checksummed chunks on a dedicated connection.
+"""Transfers snapshot files between members, on a dedicated connection.
 
 The sender sends the InstallSnapshot message and then the file. The receiver writes a temporary file
 in its snapshot directory, and extracts the store from it meanwhile (`snapshot_receiver`). Only
@@ -10,7 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -27,10 +29,11 @@ from kvstore.store.member.transport import (
     no_preparation,
 )
 from kvstore.store.member.worker import Worker
-from kvstore.store.peers.address import SnapshotRejectedError
+from kvstore.store.peers.address import PeerRejectedError, SnapshotRejectedError
 from kvstore.store.peers.connection import FramedConnection
 from kvstore.store.peers.dialer import Dialer, OutboundConnection
 from kvstore.store.peers.limits import (
+    BATCHES_IN_PROGRESS_MAX,
     CHUNK_BYTES,
     CHUNKS_BATCH_BYTES,
     CHUNKS_QUEUED_BYTES_MAX,
@@ -84,9 +87,11 @@ class SnapshotSink:
 
 
 class _SnapshotConnection(OutboundConnection):
-    def __init__(self, window: Window | None) -> None:
+    def __init__(self, purpose: Purpose, window: Window | None) -> None:
         super().__init__()
         loop = asyncio.get_running_loop()
+        self._is_framed = purpose == Purpose.CHUNKS
+        self._is_receiver_ready = self._is_framed
         self.outcome: asyncio.Future[str] = loop.create_future()
         """Resolves to "" on success, or to the receiver's error message."""
         self.received_at = loop.time()
@@ -100,6 +105,8 @@ class _SnapshotConnection(OutboundConnection):
             check_types(fields, bool, str)
             if not self.outcome.done():
                 self.outcome.set_result("" if fields[0] else fields[1] or "refused")
+        elif kind == FrameKind.READY:
+            self._is_receiver_ready = True
         elif kind != FrameKind.TAKEN:
             super().on_reply(kind, fields)
         elif fields and self._window is not None:
@@ -124,24 +131,27 @@ class _SnapshotConnection(OutboundConnection):
             self.outcome.set_result(f"the connection closed: {reason}")
         self._wakeup.set()
 
-    @property
-    def chunk_bytes(self) -> int:
-        """The size of the next chunk. It is smaller on slow links, so as not to delay other
-        frames."""
-        if self._window is None:
-            return CHUNK_BYTES
-        return min(CHUNK_BYTES, self._window.size_bytes // 2)
-
     def _can_send(self) -> bool:
-        return self.writable and (self._window is None or self._window.is_open())
+        is_open = self._window is None or self._window.is_open()
+        return self._is_receiver_ready and self.writable and is_open
+
+    async def announce(self, message: InstallSnapshot, size_bytes: int) -> None:
+        """Sends the message, and waits until the file may follow. Raises TimeoutError."""
+        self.write(frame(FrameKind.SNAPSHOT, to_wire(message), size_bytes))
+        await self._wait_writable()
 
     async def send(self, data: bytes) -> None:
         """Sends data in chunks, unless the outcome is known. Raises TimeoutError."""
-        start = 0
-        while start < len(data) and not self.outcome.done():
-            chunk = memoryview(data)[start : start + self.chunk_bytes]
-            self.write_parts((chunk_frame_start(chunk), chunk))
-            start += len(chunk)
+        left = memoryview(data)
+        while left and not self.outcome.done():
+            # Chunks are smaller on slow links, so as not to delay other connections' frames.
+            chunk = left if self._window is None else left[: self._window.size_bytes // 2]
+            if self._is_framed:
+                chunk = chunk[:CHUNK_BYTES]
+                self.write_parts((chunk_frame_start(chunk), chunk))
+            else:
+                self.write(chunk)
+            left = left[len(chunk) :]
             faults.point("transfer.chunk_sent")
             await self._wait_writable()
 
@@ -177,11 +187,10 @@ async def send_snapshot(
     the receiver has the whole file. Raises SnapshotRejectedError if it is rejected, another OSError
     or TimeoutError on network errors, and StorageError if the content cannot be read.
     """
-    connection = _SnapshotConnection(window)
+    faults.point("transfer.before_send")
+    connection = await _connect(dialer, url, message.to, window)
     try:
-        faults.point("transfer.before_send")
-        await dialer.dial(url, message.to, Purpose.SNAPSHOT, connection)
-        connection.write(frame(FrameKind.SNAPSHOT, to_wire(message), content.size_bytes))
+        await connection.announce(message, content.size_bytes)
         await _send_content(connection, content)
         error_message = await connection.verdict()
         if error_message:
@@ -189,6 +198,19 @@ async def send_snapshot(
         faults.point("transfer.sent")
     finally:
         connection.abort("snapshot transfer finished")
+
+
+async def _connect(
+    dialer: Dialer, url: str, target: int, window: Window | None
+) -> _SnapshotConnection:
+    """Opens the connection. A member of version 1.1 rejects the first attempt."""
+    connection = _SnapshotConnection(Purpose.SNAPSHOT, window)
+    with suppress(PeerRejectedError):
+        await dialer.dial(url, target, Purpose.SNAPSHOT, connection)
+        return connection
+    connection = _SnapshotConnection(Purpose.CHUNKS, window)
+    await dialer.dial(url, target, Purpose.CHUNKS, connection)
+    return connection
 
 
 async def _send_content(connection: _SnapshotConnection, content: SnapshotContent) -> None:
@@ -251,6 +273,9 @@ class SnapshotReception:
     ) -> None:
         """`before` is the transfer that this one replaces, which must clean up first."""
         self.sender = hello.sender
+        self.is_unframed = False
+        """Whether all further data of the connection belongs to the file."""
+        self._purpose = hello.purpose
         self._connection = connection
         self._sink = sink
         self._message: InstallSnapshot | None = None
@@ -279,11 +304,14 @@ class SnapshotReception:
         """Handles a frame from the sender. Raises FrameError or WireError."""
         if self._message is None:
             self._begin(kind, fields)
-        elif kind == FrameKind.CHUNK:
-            checksum, chunk = read_chunk(fields)
-            self._take(checksum, chunk)
+        elif kind != FrameKind.CHUNK or self.is_unframed:
+            raise FrameError(f"unexpected frame kind {kind} in a snapshot")
         else:
-            raise FrameError(f"expected CHUNK, got frame kind {kind}")
+            checksum, chunk = read_chunk(fields)
+            if google_crc32c.value(chunk) == checksum:
+                self.take(chunk)
+            else:
+                self.abort("a chunk has a wrong checksum")
         self.on_data()
 
     def _begin(self, kind: int, fields: Sequence[Any]) -> None:
@@ -300,6 +328,9 @@ class SnapshotReception:
         self._message, self._size_bytes = message, fields[1]
         self.missing_bytes = self._size_bytes
         self._ready.set()
+        if self._purpose == Purpose.SNAPSHOT:
+            self.is_unframed = True
+            self._connection.write(frame(FrameKind.READY))
         _LOG.info(
             "receiving snapshot at index %d from %x, %d bytes",
             message.meta.index,
@@ -307,12 +338,11 @@ class SnapshotReception:
             self.missing_bytes,
         )
 
-    def _take(self, checksum: int, chunk: bytes | memoryview) -> None:
-        if google_crc32c.value(chunk) != checksum:
-            self.abort("a chunk has a wrong checksum")
-            return
+    def take(self, chunk: bytes | memoryview) -> None:
+        """Queues the next bytes of the file."""
         if not 0 < len(chunk) <= self.missing_bytes:
-            raise FrameError("the snapshot is longer than announced")
+            self._connection.abort("malformed data: the snapshot is longer than announced")
+            return
         self.missing_bytes -= len(chunk)
         self._chunks.append(chunk)
         self._queued_bytes += len(chunk)
@@ -409,17 +439,31 @@ class SnapshotReception:
             return await work
 
     async def _write_chunks(self, receiver: SnapshotReceiver) -> None:
-        while self._chunks or self.missing_bytes:
-            if not self._is_batch_complete():
-                await self._next()
-                continue
-            chunks, self._chunks, self._queued_bytes = self._chunks, [], 0
-            self._connection.pause_receiving(False)
-            await asyncio.gather(
-                self._sink.worker.run(partial(receiver.write, chunks)),
-                self._sink.extractor.run(partial(receiver.extract, chunks)),
-            )
-            faults.point("transfer.chunk_received")
+        """Passes batches to both threads, either of which may run ahead of the other."""
+        batches: deque[asyncio.Future[tuple[None, None]]] = deque()
+        try:
+            while self._chunks or self.missing_bytes or batches:
+                is_last = not (self._chunks or self.missing_bytes)
+                is_full = len(batches) >= BATCHES_IN_PROGRESS_MAX
+                if batches and (is_last or is_full or batches[0].done()):
+                    await batches.popleft()
+                    faults.point("transfer.chunk_received")
+                elif self._is_batch_complete():
+                    batches.append(self._start_batch(receiver))
+                else:
+                    await self._next()
+        finally:
+            for batch in batches:
+                batch.add_done_callback(lambda abandoned: abandoned.exception())
+                batch.cancel()
+
+    def _start_batch(self, receiver: SnapshotReceiver) -> asyncio.Future[tuple[None, None]]:
+        chunks, self._chunks, self._queued_bytes = self._chunks, [], 0
+        self._connection.pause_receiving(False)
+        return asyncio.gather(
+            self._sink.worker.run(partial(receiver.write, chunks)),
+            self._sink.extractor.run(partial(receiver.extract, chunks)),
+        )
 
     async def _finish(self, receiver: SnapshotReceiver) -> tuple[Path, SnapshotHeader]:
         await self._sink.worker.run(receiver.sync)

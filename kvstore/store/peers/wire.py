@@ -12,10 +12,14 @@ only to others that have not either.
     after the handshake     dialing side            accepting side
     purpose PEER            MESSAGES, PING, CALL    PONG, REPLY, FAILURE
     purpose BULK            MESSAGES, PING          PONG, TAKEN …
-    purpose SNAPSHOT        SNAPSHOT, CHUNK …       TAKEN …, RECEIVED
+    purpose SNAPSHOT        SNAPSHOT, the file      READY, TAKEN …, RECEIVED
+    purpose CHUNKS          SNAPSHOT, CHUNK …       TAKEN …, RECEIVED
 
 PEER and BULK are two connections to the same member. Large frames have their own, so that a large
 entry in flight does not make a member appear dead.
+
+A snapshot file has its own checksums, so it follows READY as it is, without frames. Version 1.1
+supports only CHUNKS, with which each side computes three checksums of every byte.
 
 Parsing does no I/O and is safe for any input, which yields complete frames, an incomplete one, or a
 FrameError.
@@ -86,6 +90,8 @@ class FrameKind(IntEnum):
     """total bytes received on this connection; without fields, a keepalive"""
     RECEIVED = 15
     """whether the snapshot was accepted, error message"""
+    READY = 16
+    """no fields; the receiver takes all further bytes as the snapshot file"""
 
 
 _MESSAGES: Final = int(FrameKind.MESSAGES)
@@ -102,8 +108,13 @@ class Purpose(IntEnum):
     """The kind of traffic that a connection carries."""
 
     PEER = 1
-    SNAPSHOT = 2
+    CHUNKS = 2
     BULK = 3
+    SNAPSHOT = 4
+
+
+TRANSFERS: Final = (Purpose.SNAPSHOT, Purpose.CHUNKS)
+"""The purposes of connections that carry a snapshot."""
 
 
 class Hello(NamedTuple):

@@ -355,7 +355,7 @@ def _transfer() -> bytes:
     announced = to_wire(messages.InstallSnapshot(_PEER, _OWN, 4, _META))
     return b"".join(
         (
-            _hello(Purpose.SNAPSHOT),
+            _hello(Purpose.CHUNKS),
             wire.frame(FrameKind.SNAPSHOT, announced, len(content)),
             *(wire.frame(FrameKind.CHUNK, google_crc32c.value(each), each) for each in chunks),
         )

@@ -151,6 +151,13 @@ class _Incoming(FramedConnection):
         self.set_frame_limit(CHUNK_BYTES + HANDSHAKE_BYTES_MAX)
         self.reception: SnapshotReception | None = None
 
+    def data_received(self, data: bytes) -> None:
+        if self.reception is not None and self.reception.is_unframed:
+            self.reception.take(data)
+            self.reception.on_data()
+        else:
+            super().data_received(data)
+
     def received(self, kind: int, fields: Sequence[Any]) -> None:
         assert self.reception is not None, "a frame before the handshake"
         self.reception.received(kind, fields)

@@ -12,8 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.store.peers import snapshot_transfer, wire
-from kvstore.store.peers.limits import HANDSHAKE_BYTES_MAX
+from kvstore.store.peers import server, snapshot_transfer, wire
 from kvstore.store.peers.wire import FrameKind
 from kvstore.store.statemachine import MemberRecord
 from kvstore.store.storage.disk import OsDisk
@@ -380,16 +379,37 @@ async def test_stop_cancels_transfers_rpcs_and_connection_attempts(tmp_path: Pat
     assert not [task for task in others if not task.done()]
 
 
+@pytest.mark.patches
 @pytest.mark.integration
 @on_loop
-async def test_member_of_version_1_1_accepts_every_chunk(tmp_path: Path) -> None:
-    """That version closes the connection if a frame is larger."""
-    frame_bytes_max = 256 * 1024 + HANDSHAKE_BYTES_MAX
+async def test_member_of_version_1_1_is_sent_chunks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That version rejects the newer purpose, and closes the connection if a frame is larger."""
+    monkeypatch.setattr(server, "CHUNK_BYTES", 256 * 1024)
     async with PeerGroup(tmp_path, 1, 2) as (one, two):
+        purposes = []
+
+        def rejection_reason(hello: wire.Hello) -> str:
+            purposes.append(hello.purpose)
+            return "unknown purpose" if hello.purpose == wire.Purpose.SNAPSHOT else ""
+
+        monkeypatch.setattr(two.peers, "rejection_reason", rejection_reason)
         path = snapshot_file(tmp_path / "out", 10 * 1024**2)
         content = FileContent(path, block_bytes=STREAM_BLOCK_BYTES)
-        sending = asyncio.create_task(one.peers.send_snapshot(2, announcement(), content))
-        while (reception := two.peers._reception) is None:  # noqa: ASYNC110 - there is no event
-            await asyncio.sleep(0)
-        reception._connection.set_frame_limit(frame_bytes_max)
-        assert await sending is True
+        assert await one.peers.send_snapshot(2, announcement(), content) is True
+        assert [each for each in purposes if each in wire.TRANSFERS] == [4, 2]
+        assert two.snapshots[0][1].read_bytes() == path.read_bytes()
+
+
+@on_loop
+async def test_file_that_is_longer_than_announced_is_rejected(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
+        content = FileContent(snapshot_file(tmp_path / "out", 1000))
+        content.size_bytes -= 1
+        assert await one.peers.send_snapshot(2, announcement(), content) is False
+        await until_async(lambda: two.peers._reception is None)
+        assert lines(caplog, "the snapshot is longer than announced")
+        assert (files(two), two.snapshots) == ([], [])
