@@ -19,7 +19,8 @@ from operator import eq
 from pathlib import Path
 from threading import Thread
 from typing import Any, Final
-from zlib import crc32
+
+from xxhash import xxh32_intdigest
 
 from kvstore.base.atomic_files import file_stamp
 from kvstore.store.storage import snapshot
@@ -43,7 +44,7 @@ _READ_PAGES: Final = 30
 _START_PAGES: Final = 1_000
 """The number of changed pages that a start verifies completely, in up to half a second."""
 _SUMS_SUFFIX: Final = ".sum"
-"""A CRC for each page. A wrong or outdated one only makes a check slower."""
+"""A checksum of each page. A wrong or outdated one only makes a check slower."""
 _early_checks: Final[dict[tuple[int, ...], Future[bool | None]]] = {}
 """The checks that `verify_early` has started, by the stamp of the file."""
 
@@ -182,8 +183,8 @@ def _read_pages(
     """Returns each page's checksum and, if it is unchanged, its record count as a leaf and a 1.
 
     Beyond `max_changed` changes it returns no checksums, summarizes the keys of every leaf, and
-    treats all pages as unchanged. Each record ends with its CRC-32C, so that of a page would not
-    tell two records apart.
+    treats all pages as unchanged. The checksum is XXH32: each record ends with its CRC-32C, so that
+    of a page would not tell two records apart.
     """
     sums, unchanged, changed, size = array("I"), bytearray(), 0, mmap.PAGESIZE
     leaves: list[Leaf | None] = []
@@ -195,7 +196,10 @@ def _read_pages(
             pages = [data[at : at + size] for at in range(0, len(data) - size + 1, size)]
             same = b""
             if changed <= max_changed:
-                known, found = before[len(sums) : len(sums) + len(pages)], list(map(crc32, pages))
+                known, found = (
+                    before[len(sums) : len(sums) + len(pages)],
+                    list(map(xxh32_intdigest, pages)),
+                )
                 same = bytes(map(eq, known, found, strict=False))
                 sums.extend(found)
             same = same.ljust(len(pages), b"\0")
