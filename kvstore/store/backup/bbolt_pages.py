@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from kvstore.store.backup.bbolt_format import (
@@ -17,6 +18,33 @@ _OFFSET_AT: Final = 4
 _KEY_LENGTH_AT: Final = 8
 _VALUE_LENGTH_AT: Final = 12
 """The layout of a `LEAF_ELEMENT`. Compiled code fills one in much faster than `struct` does."""
+_LEAF_BYTES_MAX: Final = 16 * PAGE_BYTES
+"""The size of a full leaf. With single pages, 1 KB values would waste a quarter of each."""
+
+
+def pages_for(size_bytes: int) -> int:
+    """Returns the number of pages that hold `size_bytes`."""
+    return -(-size_bytes // PAGE_BYTES)
+
+
+def assign_leaves(value_sizes: Iterable[int], longest_key: int) -> tuple[list[int], list[int]]:
+    """Returns the number of records and the number of pages of each leaf, assuming that every key
+    is as long as the longest."""
+    counts: list[int] = []
+    pages: list[int] = []
+    header_bytes, overhead_bytes = HEADER.size, _ELEMENT_BYTES + longest_key
+    count, used_bytes = 0, header_bytes
+    for size in value_sizes:
+        if count and used_bytes + overhead_bytes + size > _LEAF_BYTES_MAX:
+            counts.append(count)
+            pages.append(pages_for(used_bytes))
+            count, used_bytes = 0, header_bytes
+        count += 1
+        used_bytes += overhead_bytes + size
+    if count:
+        counts.append(count)
+        pages.append(pages_for(used_bytes))
+    return counts, pages
 
 
 def leaf(number: int, pages: int, keys: list[bytes], values: list[bytes], flags: int) -> bytes:

@@ -9,11 +9,8 @@ Records arrive in key order, so each page is filled before the next is started.
 
 from __future__ import annotations
 
-from array import array
-from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import accumulate, islice, pairwise, repeat
-from operator import add
+from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 
 from kvstore.store.backup.bbolt_format import (
@@ -26,16 +23,13 @@ from kvstore.store.backup.bbolt_format import (
     PAGE_BYTES,
     pack_meta,
 )
-from kvstore.store.backup.bbolt_pages import branch, leaf
+from kvstore.store.backup.bbolt_pages import assign_leaves, branch, leaf, pages_for
 
 Record = tuple[bytes, bytes]
 Batch = tuple[list[bytes], list[bytes]]
 """The keys and the values of consecutive records."""
 
 _FIRST_PAGE: Final = 2
-_LEAF_CAPACITY: Final = 16 * PAGE_BYTES - HEADER.size
-"""The capacity of a leaf. With single pages, 1 KB values would waste a quarter of each."""
-_SIZES_BATCH: Final = 10_000
 _MIN_FANOUT: Final = 4
 """The minimum capacity of a branch, in child pages. bbolt requires at least two children."""
 
@@ -103,15 +97,12 @@ class _Tree:
     def __init__(self, bucket: Bucket, start: int) -> None:
         self._bucket = bucket
         self._start = start
-        self._counts = array("H")
-        """The number of records in each leaf."""
-        self._leaf_pages = array("I")
-        """The number of pages of each leaf."""
-        self._assign_leaves(bucket.value_sizes())
+        self._counts, self._leaf_pages = assign_leaves(bucket.value_sizes(), bucket.longest_key)
+        """The number of records and the number of pages of each leaf."""
         self.is_empty = not self._counts
         element_bytes = BRANCH_ELEMENT.size + bucket.longest_key
         self._fanout = max((PAGE_BYTES - HEADER.size) // element_bytes, _MIN_FANOUT)
-        self._branch_pages = _pages(HEADER.size + self._fanout * element_bytes)
+        self._branch_pages = pages_for(HEADER.size + self._fanout * element_bytes)
         branches = 0
         level = len(self._counts)
         while level > 1:
@@ -120,24 +111,6 @@ class _Tree:
         self.end = start + sum(self._leaf_pages) + branches * self._branch_pages
         """The page number after the last page."""
         self.root = self.end - self._branch_pages if branches else start
-
-    def _assign_leaves(self, value_sizes: Iterator[int]) -> None:
-        """Assigns records to leaves, assuming that every key is as long as the longest."""
-        overhead = LEAF_ELEMENT.size + self._bucket.longest_key
-        pending: list[int] = []
-        is_last = False
-        while not is_last:
-            batch = list(map(add, islice(value_sizes, _SIZES_BATCH), repeat(overhead)))
-            is_last = len(batch) < _SIZES_BATCH
-            pending += batch
-            ends = list(accumulate(pending, initial=0))
-            first = 0
-            while ends[-1] - ends[first] > (0 if is_last else _LEAF_CAPACITY):
-                stop = max(bisect_right(ends, ends[first] + _LEAF_CAPACITY) - 1, first + 1)
-                self._counts.append(stop - first)
-                self._leaf_pages.append(_pages(HEADER.size + ends[stop] - ends[first]))
-                first = stop
-            pending = pending[first:]
 
     def pages(self) -> Iterator[bytes]:
         """Yields all pages in order."""
@@ -161,10 +134,6 @@ class _Tree:
                 number += self._branch_pages
             children = parents
         assert number == self.end, "the records changed between the two passes"
-
-
-def _pages(size: int) -> int:
-    return -(-size // PAGE_BYTES)
 
 
 _EMPTY: Final = BUCKET.pack(0, 0) + HEADER.pack(0, LEAF, 0, 0)

@@ -91,7 +91,10 @@ class ReadTxn(Protocol):
         """
 
     def value_sizes(self, table: str) -> Iterator[int]:
-        """Yields the size of each value of a table without long keys, in order and unverified."""
+        """Yields the size of each value of a table without long keys, in order and unverified.
+
+        This method and `scan_batches` are only for read transactions.
+        """
 
     def scan_batches(
         self, table: str, counts: Iterable[int]

@@ -1,6 +1,7 @@
-"""Finds keys, children and records in LMDB pages that are known to be intact.
+"""Finds keys, children and records in LMDB pages, and verifies nothing.
 
-`pages` describes the format, and verifies pages that may not be.
+A corrupt page gives wrong results, IndexError or struct.error. `pages` describes the format, and
+verifies it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ _unpack_tree: Final = struct.Struct("=6xH32xQ").unpack_from
 _unpack_node: Final = struct.Struct("=IHH").unpack_from
 _unpack_child: Final = struct.Struct("=I").unpack_from
 _unpack_number: Final = struct.Struct("=Q").unpack_from
+_join: Final = b"".join
 _NODE_BYTES: Final = 8
+_RECORD_COUNT_AT: Final = 32
 _BIG_VALUE: Final = 1
 _LEAF: Final = 2
 
@@ -71,10 +74,45 @@ class PageFormat:
         body = page[self._base :]
         return [_unpack_child(body, at)[0] for at in self._offsets(page)]
 
+    def is_leaf(self, page: bytes) -> bool:
+        """Returns whether a page has records."""
+        return bool(memoryview(page).cast("H")[(self._header_bytes >> 1) - 3] & _LEAF)
+
+    def value_sizes(self, page: bytes, excluded_bytes: int) -> list[int]:
+        """Returns the size of each value of a leaf, less `excluded_bytes`."""
+        return [size - excluded_bytes for size in self.children(page)]  # They share a field.
+
+    def add_records(
+        self, page: bytes, file: memoryview, keys: list[bytes], records: list[bytes]
+    ) -> None:
+        """Appends each key of a leaf to `keys`, and that key followed by its value to `records`."""
+        body, padding = page[self._base :], self._key_padding
+        size: int
+        flags: int
+        key_bytes: int
+        for at in self._offsets(page):
+            size, flags, key_bytes = _unpack_node(body, at)
+            key_end = at + _NODE_BYTES + key_bytes
+            key = body[at + _NODE_BYTES : key_end]
+            keys.append(key)
+            start = key_end + (key_bytes & padding)
+            if flags & _BIG_VALUE:
+                start = _unpack_number(body, start)[0] * self.page_bytes + self._header_bytes
+                records.append(_join((key, file[start : start + size])))
+            elif start == key_end:
+                records.append(body[at + _NODE_BYTES : start + size])
+            else:
+                records.append(key + body[start : start + size])
+
+    def table(self, record: bytes) -> tuple[Tree, int]:
+        """Returns the tree that a record of the main database describes, and its record count."""
+        depth, root = _unpack_tree(record)
+        return (depth, root), _unpack_number(record, _RECORD_COUNT_AT)[0]
+
     def tables(self, page: bytes) -> dict[bytes, Tree]:
         """Returns the databases in a page of the main database, by their stored names."""
         tables: dict[bytes, Tree] = {}
-        if page[self._header_bytes - 6] & _LEAF:
+        if self.is_leaf(page):
             body = page[self._base :]
             for at in self._offsets(page):
                 key_bytes: int = _unpack_node(body, at)[2]

@@ -198,6 +198,7 @@ class LmdbStore:
         return LmdbTable(
             name=spec.name,
             path=str(self._path),
+            env=self._env,
             root=root,
             seed=table_seed(spec.name),
             tail=tail,

@@ -20,8 +20,8 @@ import lmdb
 from kvstore.store.storage.errors import StorageError, StoreCorruptError
 from kvstore.store.storage.fault_points import disk_point, store_point
 from kvstore.store.storage.limits import KEY_BYTES_MAX, LARGE_VALUE_BYTES
-from kvstore.store.storage.lmdb import bulk_scan
 from kvstore.store.storage.lmdb.branch_cache import Leaf
+from kvstore.store.storage.lmdb.bulk_scan import BulkScan
 from kvstore.store.storage.lmdb.checksummed import (
     CRC_BYTES,
     RESIDUE,
@@ -49,6 +49,7 @@ class LmdbTable:
 
     __slots__ = (
         "crc_reset",
+        "env",
         "grows",
         "name",
         "path",
@@ -64,6 +65,7 @@ class LmdbTable:
         *,
         name: str,
         path: str,
+        env: Any,
         root: Any,
         seed: int,
         tail: Any,
@@ -72,6 +74,7 @@ class LmdbTable:
     ) -> None:
         self.name = name
         self.path = path
+        self.env = env
         self.root = root
         self.seed = seed
         self.crc_reset = crc_reset_bytes(seed)
@@ -289,12 +292,18 @@ class LmdbReadTxn:
         return keys, sizes
 
     def value_sizes(self, table: str) -> Iterator[int]:
-        return bulk_scan.value_sizes(self.raw, self._tables[table], self._fail)
+        return self._bulk_scan(table).value_sizes()
 
     def scan_batches(
         self, table: str, counts: Iterable[int]
     ) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        return bulk_scan.scan_batches(self.raw, self._tables[table], self._fail, counts)
+        return self._bulk_scan(table).batches(counts)
+
+    def _bulk_scan(self, table: str) -> BulkScan:
+        try:
+            return BulkScan(self.raw, self._tables[table])
+        except lmdb.Error as error:
+            self._fail(f"scanning table {table}", error)
 
     def count(self, table: str) -> int:
         spec = self._tables[table]

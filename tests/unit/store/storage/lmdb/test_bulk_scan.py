@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import mmap
+import random
 import struct
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
+import lmdb
 import pytest
 
 from kvstore.store.storage.errors import StoreCorruptError
@@ -16,7 +18,8 @@ from kvstore.store.storage.store import TableSpec
 
 TABLES = (TableSpec("plain"),)
 RECORDS = [(b"key-%03d" % number, b"value-%03d" % number * (number % 9)) for number in range(500)]
-_LOWER_AT, _OFFSETS_AT = 12, 16
+_FLAGS_AT, _LOWER_AT, _OFFSETS_AT = 10, 12, 16
+_BRANCH = 1
 
 
 @pytest.fixture
@@ -51,6 +54,39 @@ def repeat_record(page: memoryview) -> None:
 
 def test_intact_table_is_scanned(path: Path) -> None:
     assert scanned(path) == RECORDS
+
+
+@pytest.mark.parametrize("engine", [0, 1])
+def test_deep_table_with_large_values_is_scanned(tmp_path: Path, engine: int) -> None:
+    rng = random.Random(engine)
+    sizes = [0, 1, 50, 1500, 4096, 70_000]
+    records = sorted(
+        (rng.randbytes(rng.randint(200, 400)), rng.randbytes(rng.choice(sizes))) for _ in range(600)
+    )
+    lmdb.open(str(tmp_path / "store"), subdir=False, lib_version=engine).close()
+    with closing(LmdbStore(tmp_path / "store", TABLES)) as store:
+        txn = store.write()
+        txn.put_many("plain", records)
+        txn.commit()
+    assert scanned(tmp_path / "store") == records
+
+
+def test_any_damaged_byte_of_the_structure_is_detected_or_harmless(path: Path) -> None:
+    intact = path.read_bytes()
+    leaf = intact.index(b"".join(RECORDS[250])) // mmap.PAGESIZE * mmap.PAGESIZE
+    pages = range(2 * mmap.PAGESIZE, len(intact), mmap.PAGESIZE)
+    branch = next(start for start in pages if intact[start + _FLAGS_AT] == _BRANCH)
+    detected = 0
+    for start in (leaf, branch):
+        for at in (*range(32), *range(mmap.PAGESIZE - 40, mmap.PAGESIZE)):
+            content = bytearray(intact)
+            content[start + at] ^= 0x81
+            path.write_bytes(content)
+            try:
+                assert scanned(path) == RECORDS
+            except StoreCorruptError:
+                detected += 1
+    assert detected > 50
 
 
 @pytest.mark.parametrize("number", [1, 250, 499])
