@@ -1,7 +1,10 @@
 """Keeps a checksum of every page of an open store in memory, because LMDB stores none.
 
-`commit_pages` decides which pages are verified, and when. The checksum is XXH3. A CRC-32C would be
-the same for any two records of one size, because each ends with its own CRC-32C.
+`commit_pages` decides which pages are verified, and when.
+
+The checksum is XXH64. A CRC-32C would be the same for any two records of one size, because each
+ends with its own CRC-32C. XXH3 is faster by itself, but uses AVX-512, after which many Xeons run
+all code more slowly for milliseconds.
 """
 
 from __future__ import annotations
@@ -12,12 +15,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NoReturn
 
-from xxhash import xxh3_64_intdigest
+from xxhash import xxh64_intdigest
 
 from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.lmdb.page_format import PageFormat
 
-_checksum: Final = xxh3_64_intdigest
+_checksum: Final = xxh64_intdigest
 _MAPPED_PAGES_MAX: Final = 4096
 """More pages are read from the file, which lets other threads run and keeps them out of the
 process's resident size."""
