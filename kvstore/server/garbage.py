@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import time
 from contextlib import AbstractAsyncContextManager
 from typing import Final
@@ -16,7 +17,7 @@ frees nearly all objects, and long-lived ones are frozen after startup. The olde
 almost never collected, so connections and streams must break their reference cycles on closing."""
 _YOUNG_OBJECTS_MAX: Final = 2 * GC_THRESHOLDS[0]
 _CHECK_INTERVAL_S: Final = 0.1
-_CHECK_CPU_S: Final = 0.02
+_CHECK_CPU_S: Final = 0.2
 """The CPU time between checks. A check visits every young object, and an idle process adds few."""
 
 
@@ -31,7 +32,7 @@ def short_collections(supervisor: Supervisor) -> AbstractAsyncContextManager[Non
 
 
 async def _limit_young_objects() -> None:
-    checked_at = 0.0
+    checked_at = -math.inf
     while True:
         await asyncio.sleep(_CHECK_INTERVAL_S)
         if time.process_time() - checked_at >= _CHECK_CPU_S:

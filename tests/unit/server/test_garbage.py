@@ -37,7 +37,7 @@ def test_objects_that_replace_older_ones_do_not_pile_up(replaced: int, is_collec
 
 
 @pytest.mark.patches
-@pytest.mark.parametrize(("cpu_share", "checks"), [(0, 1), (0.07, 10), (1, 30)])
+@pytest.mark.parametrize(("cpu_share", "checks"), [(0, 1), (0.18, 3), (0.7, 10)])
 def test_checks_follow_the_cpu_time(monkeypatch, cpu_share: float, checks: int) -> None:
     """An idle server would otherwise spend CPU time on them ten times a second."""
     visits = []
