@@ -91,15 +91,16 @@ APPLY_SLICE_S = 0.01
 SMALL_BATCH_BYTES = 256 * 1024
 """The size of a batch while the sweep of compacted versions must catch up."""
 
-HELD_BATCH_ENTRIES = APPLY_BATCH_CHANGES
-HELD_BATCH_BYTES = 512 * 1024
-"""Limits on a held batch. A larger one is worth its own store commit."""
+HELD_BATCH_ENTRIES = 2_048
+HELD_BATCH_BYTES = 1024 * 1024
+"""Limits on a held batch, whose changes must stay within OBSERVED_CHANGES_MAX. A larger one is
+worth its own store commit."""
 HELD_ENTRIES = 4_096
 HELD_ENTRY_BYTES = 4_096
 """The maximum number of held entries, and the size that counts as one entry. Each dirties at
-most about one page of the key index, so their commit takes about APPLY_SLICE_S."""
+most about one page of the key index, so this limits how long their commit blocks the event loop."""
 HELD_TICKS = 10
-HELD_TICK_ENTRIES = 1_024
+HELD_TICK_ENTRIES = 2_048
 """While writes continue, entries are held for up to this many ticks, or until a tick finds this
 many. A commit rewrites and verifies the pages above every changed leaf, so larger ones are cheaper
 per entry."""
