@@ -21,6 +21,7 @@ All callbacks run on the event loop, in the middle of the member's work, and mus
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
@@ -48,7 +49,7 @@ class Indexers:
         self.running: dict[Indexer[Any], None] = {}
 
 
-class Indexer[C]:
+class Indexer[C](ABC):
     """Delivers changes of type `C` to one index. It costs nothing until `start` and after `stop`.
 
     A subclass connects it to a source.
@@ -137,17 +138,17 @@ class Indexer[C]:
         self._buffer.extend(changes)
         self._fall_behind()
 
+    @abstractmethod
     def _attach(self) -> None:
         """Connects to the source, and begins to load."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _detach(self) -> None:
         """Disconnects from the source."""
-        raise NotImplementedError
 
+    @abstractmethod
     def _schedule(self) -> None:
         """Starts a job that catches up. After the job, the subclass calls `_job_ended`."""
-        raise NotImplementedError
 
     def _has_work(self) -> bool:
         return bool(self._buffer)
