@@ -35,6 +35,7 @@ from kvstore.store.statemachine.write_txn import Lease, PendingState
 from raft.types import Entry, EntryKind
 
 _AS_USER: Final = int(CommandKind.AS_USER)
+_CONF_CHANGE: Final = int(EntryKind.CONF_CHANGE)
 _LARGE_ENTRY_BYTES: Final = 512 * 1024
 """A larger entry does not share a time slice with the commit."""
 
@@ -196,12 +197,11 @@ class ApplyBatch:
         """Starts applying an entry. Returns None if it yielded."""
         pending = self._pending
         pending.term = entry.term
-        if entry.kind == EntryKind.CONF_CHANGE:
+        if entry.kind == _CONF_CHANGE:
             return apply_conf_change(pending, entry.data)
-        command = decode(entry.data)
-        if command is None:
+        if not entry.data:
             return ApplyResult(0, pending.revision)
-        kind, request_id, payload = command
+        kind, request_id, payload = decode(entry.data)
         pending.needs_response = self._waiting is None or request_id in self._waiting
 
         # Authorization and alarms can reject a command before it is parsed.

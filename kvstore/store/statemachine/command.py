@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import reprlib
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from enum import IntEnum
-from functools import partial
 from typing import Final, NamedTuple, cast
 
 import msgpack
@@ -149,22 +148,11 @@ class UnknownCommandError(CommandError):
     """An entry was written by a newer version, which the message names if it is known."""
 
 
-class Command(NamedTuple):
-    """A decoded entry. `kind` stays an integer, because `apply` must handle unknown kinds."""
-
-    kind: int
-    request_id: int
-    payload: bytes
-
-
-_new_command: Final = cast("Callable[[Iterable[object]], Command]", partial(tuple.__new__, Command))
-"""Creates a Command from a sequence of fields, bypassing the constructor like
-`raft.types.new_entry`."""
-
 _pack: Final = msgpack.Packer().pack
 """Like `msgpack.packb`, which allocates a large buffer for each call."""
 _HEAD: Final = struct.Struct(">BQ")
 _HEAD_BYTES: Final = 9
+_unpack_head: Final = _HEAD.unpack_from
 
 
 def encode(kind: int, request_id: int, payload: bytes) -> bytes:
@@ -181,14 +169,15 @@ _BYTE: Final = [bytes((kind,)) for kind in range(256)]
 _AS_USER: Final = _BYTE[CommandKind.AS_USER]
 
 
-def decode(data: bytes) -> Command | None:
-    """Decodes an entry's data. Returns None for the empty entry that starts a leader's term."""
-    if not data:
-        return None
+def decode(data: bytes) -> tuple[int, int, bytes]:
+    """Returns the kind, request ID and payload of an entry's data. The kind may be unknown.
+
+    The empty entry that starts a leader's term has no command.
+    """
     if len(data) < _HEAD_BYTES:
         raise CommandError(f"log entry of {len(data)} bytes is shorter than a command header")
-    kind, request_id = _HEAD.unpack_from(data)
-    return _new_command((kind, request_id, data[_HEAD_BYTES:]))
+    head: tuple[int, int] = _unpack_head(data)
+    return head[0], head[1], data[_HEAD_BYTES:]
 
 
 def kind_of(data: bytes) -> bytes:

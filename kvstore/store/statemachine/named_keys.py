@@ -37,10 +37,9 @@ def keys_named(
 
     For ZooKeeper operations and `is_cached`, see `payload_weight`.
     """
-    command = decode(entry.data) if entry.kind == EntryKind.NORMAL else None
-    if command is None:
+    if entry.kind != EntryKind.NORMAL or not entry.data:
         return 0
-    kind, request_id, payload = command
+    kind, request_id, payload = decode(entry.data)
     if kind == CommandKind.AS_USER:
         kind, _, payload = split(payload)
     if kind in (CommandKind.PUT, CommandKind.LEASE_GRANT):

@@ -319,29 +319,27 @@ _USERS: Final = AuthState(
 
 
 def _feed_command(data: bytes) -> None:
-    found = command.decode(data)
-    if found is None:
-        return
-    if found.kind in tuple(CommandKind):
-        assert command.encode(CommandKind(found.kind), found.request_id, found.payload) == data
-    if found.kind == CommandKind.LEASE_EXPIRE:
-        expiry = command.read_expiry(found.payload)
+    kind, request_id, payload = command.decode(data)
+    if kind in tuple(CommandKind):
+        assert command.encode(CommandKind(kind), request_id, payload) == data
+    if kind == CommandKind.LEASE_EXPIRE:
+        expiry = command.read_expiry(payload)
         assert command.read_expiry(command.expiry_payload(*expiry)) == expiry
-    elif found.kind == CommandKind.AS_USER:
-        kind, packed, payload = split(found.payload)
+    elif kind == CommandKind.AS_USER:
+        kind, packed, payload = split(payload)
         assert unpack(packed).packed == packed
-        assert command.encode_as(packed, kind, found.request_id, payload) == data
-    elif found.kind == CommandKind.LOGIN:
-        login = command.read_login(found.payload)
+        assert command.encode_as(packed, kind, request_id, payload) == data
+    elif kind == CommandKind.LOGIN:
+        login = command.read_login(payload)
         assert command.read_login(command.login_payload(*login)) == login
-    elif found.kind == CommandKind.AUTH_CHANGE:
+    elif kind == CommandKind.AUTH_CHANGE:
         with contextlib.suppress(EtcdError, DecodeError):
-            apply_change(_USERS, found.payload)
-    elif found.kind == CommandKind.BATCH:
-        batch = command.read_batch(found.payload)
+            apply_change(_USERS, payload)
+    elif kind == CommandKind.BATCH:
+        batch = command.read_batch(payload)
         assert command.read_batch(command.batch_payload(*batch)) == batch
-    elif found.kind == CommandKind.MEMBER_ATTRIBUTES:
-        attributes = command.read_member_attributes(found.payload)
+    elif kind == CommandKind.MEMBER_ATTRIBUTES:
+        attributes = command.read_member_attributes(payload)
         payload = command.member_attributes_payload(*attributes)
         assert command.read_member_attributes(payload) == attributes
 

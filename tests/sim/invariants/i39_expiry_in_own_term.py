@@ -49,16 +49,15 @@ class ExpiryInOwnTerm(Invariant):
         for item in self._canon.read(p, entries, results):
             if item.canon.kind != CommandKind.LEASE_EXPIRE:
                 continue
-            command = decode(item.entry.data)
-            assert command is not None
-            term, leases, _ = read_expiry(command.payload)
+            _, request_id, payload = decode(item.entry.data)
+            term, leases, _ = read_expiry(payload)
             if term != item.entry.term and item.changes:
                 raise self.violated(
                     f"{p.name}: entry {item.entry.index} of term {item.entry.term} applied an "
                     f"expiry of {leases} proposed in term {term}"
                 )
             leader = self._leaders.get(term)
-            proposer = command.request_id >> _MEMBER_SHIFT & _MEMBER_BITS
+            proposer = request_id >> _MEMBER_SHIFT & _MEMBER_BITS
             if leader is not None and proposer != leader & _MEMBER_BITS:
                 raise self.violated(
                     f"the expiry of {leases} in entry {item.entry.index} was proposed by member "

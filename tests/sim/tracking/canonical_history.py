@@ -26,7 +26,7 @@ from kvstore.pb.rpc_pb2 import (
 )
 from kvstore.store.statemachine.alarms import alarm_error
 from kvstore.store.statemachine.auth.principal import Principal
-from kvstore.store.statemachine.command import Command, CommandKind, read_batch, read_expiry
+from kvstore.store.statemachine.command import CommandKind, read_batch, read_expiry
 from kvstore.store.statemachine.quota import txn_cost
 from kvstore.store.statemachine.results import DELETE, ApplyResult, Change
 from kvstore.store.storage.errors import StorageError
@@ -35,6 +35,7 @@ from raft.types import Entry
 from tests.linear.history import KV, Event, deleted
 from tests.sim.checks.observer import ViolationError
 from tests.sim.tracking.internals import (
+    Command,
     command_in,
     entries_between,
     log_of,

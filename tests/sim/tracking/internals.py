@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.store.statemachine import StateMachine, StateView
 from kvstore.store.statemachine.auth.principal import Principal, split, unpack
-from kvstore.store.statemachine.command import Command, CommandKind, decode
+from kvstore.store.statemachine.command import CommandKind, decode
 from kvstore.store.statemachine.cost import read_metered
 from kvstore.store.statemachine.meta import save_state
 from kvstore.store.statemachine.reads.range_cache import RangeCache
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from tests.sim.process import Process
 
 __all__ = (
+    "Command",
     "command_in",
     "durable_log",
     "entries_between",
@@ -60,15 +61,22 @@ __all__ = (
 )
 
 
+class Command(NamedTuple):
+    """A decoded entry."""
+
+    kind: int
+    request_id: int
+    payload: bytes
+
+
 def command_in(entry: Entry) -> tuple[Command | None, Principal | None]:
     """Returns an entry's command, and its principal if the entry has one.
 
     An allowance is dropped. The workloads' data is so small that no command may exceed it.
     """
-    command = decode(entry.data) if entry.kind == EntryKind.NORMAL else None
-    if command is None:
+    if entry.kind != EntryKind.NORMAL or not entry.data:
         return None, None
-    kind, request_id, payload = command
+    kind, request_id, payload = decode(entry.data)
     principal = None
     if kind == CommandKind.AS_USER:
         kind, packed, payload = split(payload)

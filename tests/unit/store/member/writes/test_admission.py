@@ -72,7 +72,7 @@ def proposed_kinds(node):
 
     class Recorder:
         def write(self, data, done):
-            kinds.append((decode(data).kind, len(proposals)))
+            kinds.append((decode(data)[0], len(proposals)))
             return done
 
         def read(self, read):
