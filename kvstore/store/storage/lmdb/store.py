@@ -234,10 +234,23 @@ class LmdbStore:
         self._writing = True
         if thread is None:
             return LmdbWriteTxn(
-                raw, pages, self._tables, self._fail, self._write_ended, self._commit
+                raw,
+                pages,
+                self._tables,
+                self._fail,
+                self._write_ended,
+                self._commit,
+                self.is_verified,
             )
         return LmdbLongTxn(
-            raw, pages, self._tables, self._fail, self._write_ended, self._commit, thread
+            raw,
+            pages,
+            self._tables,
+            self._fail,
+            self._write_ended,
+            self._commit,
+            self.is_verified,
+            thread,
         )
 
     def _commit(self, raw: Any) -> None:
@@ -401,12 +414,15 @@ def truncation_error(env: lmdb.Environment, path: Path) -> str:
 
 
 # ---- preallocation ------------------------------------------------------------------------------
-# Preallocates the store file one page at a time, ahead of LMDB.
+# Preallocates the store file a few pages at a time, ahead of LMDB.
 #
 # Linux caches a file in folios whose size matches the write that created them. LMDB writes up to
 # 256 KiB per call when the store grows, but single pages when puts modify it. On ext4 (since Linux
 # 6.16), writing one page iterates over every block in its folio. With a million keys, that cost 2
-# µs of a 17 µs put. This module therefore writes each page individually before LMDB uses it.
+# µs of a 17 µs put. The pages are therefore written in small groups before LMDB uses them.
+
+_PREALLOCATED_PAGES: Final = 4
+"""The pages per write. With single pages, the system calls cost more than larger folios do."""
 
 
 class Preallocator:
@@ -415,7 +431,8 @@ class Preallocator:
     def __init__(self, path: Path, page_bytes: int, used_bytes: int, quota_bytes: int = 0) -> None:
         self._max_bytes = max(quota_bytes // _PREALLOCATE_QUOTA_DIVISOR, 0) or PREALLOCATE_BYTES_MAX
         self._path = path
-        self._page: Final = bytes(page_bytes)
+        self._page_bytes: Final = page_bytes
+        self._zeros: Final = bytes(_PREALLOCATED_PAGES * page_bytes)
         self._used_bytes = used_bytes
         self._end = 0
 
@@ -428,19 +445,22 @@ class Preallocator:
         ahead = min(max(2 * grown, PREALLOCATE_BYTES_MIN), PREALLOCATE_BYTES_MAX, self._max_bytes)
         if large_bytes > grown // 2:
             # Puts do not modify the pages of such values. One page keeps the file from being short.
-            ahead = len(self._page)
+            ahead = self._page_bytes
         if self._end < used_bytes + ahead // 2:
             # This is only an optimization. If the disk is full, the next commit reports it.
             with contextlib.suppress(OSError):
                 self._write_until(used_bytes + ahead)
 
     def _write_until(self, end: int) -> None:
+        end += -end % self._page_bytes
         fd = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC)
         try:
             # Never overwrite the store or pages that are already preallocated.
             self._end = max(os.fstat(fd).st_size, self._used_bytes)
             while self._end < end:
-                self._end += os.pwrite(fd, self._page, self._end)
+                # The kernel aligns each folio to its size.
+                zeros = self._zeros[self._end % len(self._zeros) :]
+                self._end += os.pwrite(fd, zeros[: end - self._end], self._end)
         finally:
             os.close(fd)
 
