@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from kvstore.store.statemachine import StateMachine, StateView
 from kvstore.store.statemachine.auth.principal import Principal, split, unpack
@@ -21,6 +21,7 @@ from kvstore.store.storage.errors import StorageError, WalCorruptError
 from kvstore.store.storage.wal.scan import Scan, scan_log
 from raft.types import Entry, EntryKind
 from tests.sim.tracking import users
+from tests.sim.tracking.command import Command
 from tests.support.memory_store import MemoryWriteTxn
 
 if TYPE_CHECKING:
@@ -33,7 +34,6 @@ if TYPE_CHECKING:
     from tests.sim.process import Process
 
 __all__ = (
-    "Command",
     "command_in",
     "durable_log",
     "entries_between",
@@ -59,14 +59,6 @@ __all__ = (
     "wal_directory",
     "wal_writer",
 )
-
-
-class Command(NamedTuple):
-    """A decoded entry."""
-
-    kind: int
-    request_id: int
-    payload: bytes
 
 
 def command_in(entry: Entry) -> tuple[Command | None, Principal | None]:

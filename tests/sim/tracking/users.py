@@ -18,7 +18,7 @@ from kvstore.pb import auth_pb2, rpc_pb2
 from kvstore.store.statemachine.auth.changes import AuthChange
 from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
 from kvstore.store.statemachine.command import BatchAction, BatchItem, CommandKind
-from tests.sim.tracking.internals import Command
+from tests.sim.tracking.command import Command
 from tests.sim.workloads.credentials import RequiredAccess
 from tests.unit.store.statemachine.model import Model
 
