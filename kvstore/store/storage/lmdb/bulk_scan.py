@@ -59,18 +59,21 @@ class BulkScan:
         keys: list[bytes] = []
         records: list[bytes] = []
         last_key, found, leaves = b"", 0, self._leaves()
+        leaf, position = b"", 0
         try:
             for count in counts:
                 while len(keys) < count:
-                    if (leaf := next(leaves, None)) is None:
+                    if not position and not (leaf := next(leaves, b"")):
                         self._raise_corrupt("records are missing")
-                    self._format.add_records(leaf, self._memory, keys, records)
+                    position = self._format.add_records(
+                        leaf, position, self._memory, keys, records, wanted=count
+                    )
                 batch = keys[:count]
                 values = self._verified_values(batch, records[:count], last_key)
                 keys, records = keys[count:], records[count:]
                 last_key, found = batch[-1], found + count
                 yield batch, values
-            if found != self._expected or keys or next(leaves, None) is not None:
+            if found != self._expected or keys or position or next(leaves, b""):
                 self._raise_corrupt(f"it should have {self._expected} records")
         except (IndexError, struct.error) as error:
             self._raise_corrupt(f"a page cannot be decoded ({error})")

@@ -83,15 +83,29 @@ class PageFormat:
         return [size - excluded_bytes for size in self.children(page)]  # They share a field.
 
     def add_records(
-        self, page: bytes, file: memoryview, keys: list[bytes], records: list[bytes]
-    ) -> None:
-        """Appends each key of a leaf to `keys`, and that key followed by its value to `records`."""
-        body, padding = page[self._base :], self._key_padding
+        self,
+        page: bytes,
+        first: int,
+        file: memoryview,
+        keys: list[bytes],
+        records: list[bytes],
+        *,
+        wanted: int,
+    ) -> int:
+        """Appends each key of a leaf from position `first` on to `keys`, and that key followed by
+        its value to `records`.
+
+        A leaf can point to a hundred large values, so this stops before one if there are `wanted`
+        keys. Returns the position at which to continue, or 0 at the end of the leaf.
+        """
+        body, padding, skipped = page[self._base :], self._key_padding, first - len(keys)
         size: int
         flags: int
         key_bytes: int
-        for at in self._offsets(page):
+        for at in self._offsets(page)[first:]:
             size, flags, key_bytes = _unpack_node(body, at)
+            if flags & _BIG_VALUE and len(keys) >= wanted:
+                return skipped + len(keys)
             key_end = at + _NODE_BYTES + key_bytes
             key = body[at + _NODE_BYTES : key_end]
             keys.append(key)
@@ -103,6 +117,7 @@ class PageFormat:
                 records.append(body[at + _NODE_BYTES : start + size])
             else:
                 records.append(key + body[start : start + size])
+        return 0
 
     def table(self, record: bytes) -> tuple[Tree, int]:
         """Returns the tree that a record of the main database describes, and its record count."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 import random
 import struct
+import tracemalloc
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -69,6 +70,23 @@ def test_deep_table_with_large_values_is_scanned(tmp_path: Path, engine: int) ->
         txn.put_many("plain", records)
         txn.commit()
     assert scanned(tmp_path / "store") == records
+
+
+def test_large_values_are_copied_only_for_their_batch(tmp_path: Path) -> None:
+    """One leaf points to all of them."""
+    value = bytes(100_000)
+    with closing(LmdbStore(tmp_path / "store", TABLES)) as store:
+        txn = store.write()
+        txn.put_many("plain", [(b"%03d" % number, value) for number in range(100)])
+        txn.commit()
+        with closing(store.read()) as view:
+            batches = view.scan_batches("plain", [1] * 100)
+            tracemalloc.start()
+            try:
+                assert all(values == [value] for _, values in batches)
+                assert tracemalloc.get_traced_memory()[1] < 10 * len(value)
+            finally:
+                tracemalloc.stop()
 
 
 def test_any_damaged_byte_of_the_structure_is_detected_or_harmless(path: Path) -> None:
