@@ -442,16 +442,19 @@ class SnapshotReception:
         """Passes batches to both threads, either of which may run ahead of the other."""
         batches: deque[asyncio.Future[tuple[None, None]]] = deque()
         try:
-            while self._chunks or self.missing_bytes or batches:
-                is_last = not (self._chunks or self.missing_bytes)
-                is_full = len(batches) >= BATCHES_IN_PROGRESS_MAX
-                if batches and (is_last or is_full or batches[0].done()):
-                    await batches.popleft()
-                    faults.point("transfer.chunk_received")
+            while self.missing_bytes:
+                if batches and (len(batches) >= BATCHES_IN_PROGRESS_MAX or batches[0].done()):
+                    await _finish_oldest(batches)
                 elif self._is_batch_complete():
                     batches.append(self._start_batch(receiver))
                 else:
                     await self._next()
+            if self._chunks:
+                batches.append(self._start_batch(receiver))
+            # No more data is acknowledged, so the sender hears only keepalives.
+            with running(self._send_keepalives()):
+                while batches:
+                    await _finish_oldest(batches)
         finally:
             for batch in batches:
                 batch.add_done_callback(lambda abandoned: abandoned.exception())
@@ -473,6 +476,11 @@ class SnapshotReception:
         while True:
             await asyncio.sleep(SNAPSHOT_KEEPALIVE_S)
             self._connection.write(frame(FrameKind.TAKEN))
+
+
+async def _finish_oldest(batches: deque[asyncio.Future[tuple[None, None]]]) -> None:
+    await batches.popleft()
+    faults.point("transfer.chunk_received")
 
 
 def _remove_unfinished(opened: Sequence[SnapshotReceiver]) -> None:

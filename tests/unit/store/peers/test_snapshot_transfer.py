@@ -6,7 +6,7 @@ import asyncio
 import dataclasses
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from pathlib import Path
 
@@ -261,6 +261,26 @@ async def test_receiver_does_not_time_out_while_the_sender_verifies(tmp_path: Pa
         content.read = read
         assert await one.peers.send_snapshot(2, announcement(), content)
         assert two.snapshots[0][1].read_bytes() == path.read_bytes()
+
+
+@pytest.mark.patches
+@pytest.mark.integration
+@on_loop
+async def test_sender_does_not_time_out_while_a_slow_disk_writes_the_last_batches(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
+        worker, disk = two.peers._sink.worker, asyncio.Lock()
+        run = worker.run
+
+        async def run_slowly(job: Callable[[], object]) -> object:
+            async with disk:
+                await asyncio.sleep(snapshot_transfer.SNAPSHOT_IDLE_S / 3)
+                return await run(job)
+
+        monkeypatch.setattr(worker, "run", run_slowly)
+        content = FileContent(snapshot_file(tmp_path / "out", 16 * 1024**2))
+        assert await one.peers.send_snapshot(2, announcement(), content)
 
 
 @pytest.mark.parametrize("small_blocks", [1, 3])
