@@ -5,14 +5,18 @@ from __future__ import annotations
 import asyncio
 import random
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from kvstore.pb import rpc_pb2
+from kvstore.store.member.limits import SIZE_COMPACTION_CHECK_S, SPACE_CHECK_S
+from kvstore.store.member.maintenance.disk_headroom import DiskHeadroom
 from kvstore.store.member.member import Member
 from kvstore.store.statemachine import WHEN_FULL_PERCENT
 from kvstore.store.statemachine.limits import JOURNAL_PREFIX
 from tests.support.event_loops import on_loop
+from tests.support.internals import report_free_space
 from tests.support.time_limits import until_async
 from tests.unit.store.member.maintenance.test_space_manager import (
     MANUAL,
@@ -27,6 +31,7 @@ from tests.unit.store.member.maintenance.test_space_manager import (
 from tests.unit.store.member.nodes import Nodes, get, put, running
 
 DEFAULT = {**MANUAL, "auto_compaction_quota_percent": WHEN_FULL_PERCENT}
+GIB = 1024**3
 
 
 async def rewrite(node: Member, total_bytes: float, key: bytes = b"k", size: int = SIZE) -> None:
@@ -177,3 +182,45 @@ async def test_the_service_history_gives_way_to_live_data(tmp_path: Path) -> Non
             await rewrite(node, SIZE, b"live/%d" % number)
         await asyncio.sleep(2)
         assert not node.status.alarms() and node.machine.journal_bytes > QUOTA * 0.1
+
+
+async def check_interval_s() -> float:
+    """Measures how often the only member checks its space, once it has noticed any change."""
+    await asyncio.sleep(10)
+    with patch.object(DiskHeadroom, "update", autospec=True) as update:
+        await asyncio.sleep(10)
+    return 10 / update.call_count
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize(
+    ("quota_bytes", "percent", "expected_s"),
+    [
+        (2 * GIB, WHEN_FULL_PERCENT, SPACE_CHECK_S),
+        (GIB, WHEN_FULL_PERCENT, SIZE_COMPACTION_CHECK_S),
+        (4 * GIB, 50, SIZE_COMPACTION_CHECK_S),
+    ],
+    ids=["ample room", "small quota", "compaction before the store is full"],
+)
+@on_loop
+async def test_checks_are_rare_only_with_ample_room(
+    tmp_path: Path, quota_bytes: int, percent: int, expected_s: float
+) -> None:
+    settings = {**MANUAL, "quota_bytes": quota_bytes, "auto_compaction_quota_percent": percent}
+    async with running(tmp_path, "a", **settings) as nodes:
+        report_free_space(nodes.by_name["a"], 100 * GIB)
+        assert await check_interval_s() == pytest.approx(expected_s, rel=0.2)
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("cause", ["disk", "alarm"])
+@on_loop
+async def test_checks_become_frequent_when_the_room_is_gone(tmp_path: Path, cause: str) -> None:
+    async with running(tmp_path, "a", **{**DEFAULT, "quota_bytes": 2 * GIB}) as nodes:
+        report_free_space(node := nodes.by_name["a"], 100 * GIB)
+        assert await check_interval_s() == pytest.approx(SPACE_CHECK_S, rel=0.2)
+        if cause == "disk":
+            report_free_space(node, 2 * GIB)
+        else:
+            await activate(node, rpc_pb2.NOSPACE)
+        assert await check_interval_s() == pytest.approx(SIZE_COMPACTION_CHECK_S, rel=0.2)
