@@ -52,7 +52,7 @@ def stored_revision(key: bytes) -> bytes:
 
 def stored_revisions(keys: list[bytes]) -> list[bytes]:
     """Calls `stored_revision` for each key."""
-    return [key[:_MAIN_BYTES] + _SEPARATOR + key[_MAIN_BYTES:] for key in keys]
+    return [b"%b_%b" % (key[:_MAIN_BYTES], key[_MAIN_BYTES:]) for key in keys]
 
 
 def revision_key_of(stored: bytes) -> bytes | None:

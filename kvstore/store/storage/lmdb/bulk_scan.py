@@ -12,7 +12,6 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from operator import lt
 from typing import Any, Final, NoReturn
 
 import google_crc32c
@@ -103,9 +102,13 @@ class BulkScan:
         """Returns the payloads of records that must follow `last_key`."""
         if _extend(self._table.seed, self._table.crc_reset.join(records)) != RESIDUE:
             self._raise_corrupt(f"record checksum mismatch from key {keys[0][:64].hex()} (hex) on")
-        if not all(map(lt, [last_key, *keys], keys, strict=False)):
-            self._raise_corrupt(f"keys are out of order from key {keys[0][:64].hex()} (hex) on")
-        return [records[at][len(keys[at]) : _PAYLOAD_END] for at in range(len(keys))]
+        values: list[bytes] = []
+        for at, key in enumerate(keys):
+            if key <= last_key:
+                self._raise_corrupt(f"key {key[:64].hex()} (hex) is out of order")
+            values.append(records[at][len(key) : _PAYLOAD_END])
+            last_key = key
+        return values
 
     def _raise_corrupt(self, reason: str) -> NoReturn:
         raise StoreCorruptError(self._table.path, f"table {self._table.name}", reason)

@@ -25,12 +25,10 @@ class LeafNodes:
         keys: list[bytes] = []
         records: list[bytes] = []
         used_bytes = flags = longest_key = 0
-        size: int
-        flag: int
-        key_size: int
         # A leaf often has few records, so one loop is much faster than a list for each field.
         for at in offsets:
-            size, flag, key_size = _unpack_node(page, at)
+            node: tuple[int, int, int] = _unpack_node(page, at)
+            size, flag, key_size = node
             key_start = at + _NODE_BYTES
             end = key_start + key_size
             key = page[key_start:end]

@@ -11,14 +11,18 @@ from typing import Final
 
 Tree = tuple[int, int]
 """A database's number of levels, which is 0 if it is empty, and its root page."""
+Node = tuple[int, int, int]
+"""The header of a record: its value size, flags and key size."""
 
 _META: Final = struct.Struct("=30xH32xQ6xH32xQ8xQ")
 _unpack_tree: Final = struct.Struct("=6xH32xQ").unpack_from
 _unpack_node: Final = struct.Struct("=IHH").unpack_from
 _unpack_child: Final = struct.Struct("=I").unpack_from
+_unpack_flags: Final = struct.Struct("=H").unpack_from
 _unpack_number: Final = struct.Struct("=Q").unpack_from
 _join: Final = b"".join
 _NODE_BYTES: Final = 8
+_FLAGS_FROM_END: Final = 6
 _RECORD_COUNT_AT: Final = 32
 _BIG_VALUE: Final = 1
 _LEAF: Final = 2
@@ -76,7 +80,7 @@ class PageFormat:
 
     def is_leaf(self, page: bytes) -> bool:
         """Returns whether a page has records."""
-        return bool(memoryview(page).cast("H")[(self._header_bytes >> 1) - 3] & _LEAF)
+        return bool(_unpack_flags(page, self._header_bytes - _FLAGS_FROM_END)[0] & _LEAF)
 
     def value_sizes(self, page: bytes, excluded_bytes: int) -> list[int]:
         """Returns the size of each value of a leaf, less `excluded_bytes`."""
@@ -99,11 +103,9 @@ class PageFormat:
         keys. Returns the position at which to continue, or 0 at the end of the leaf.
         """
         body, padding, skipped = page[self._base :], self._key_padding, first - len(keys)
-        size: int
-        flags: int
-        key_bytes: int
         for at in self._offsets(page)[first:]:
-            size, flags, key_bytes = _unpack_node(body, at)
+            node: Node = _unpack_node(body, at)
+            size, flags, key_bytes = node
             if flags & _BIG_VALUE and len(keys) >= wanted:
                 return skipped + len(keys)
             key_end = at + _NODE_BYTES + key_bytes
@@ -111,7 +113,8 @@ class PageFormat:
             keys.append(key)
             start = key_end + (key_bytes & padding)
             if flags & _BIG_VALUE:
-                start = _unpack_number(body, start)[0] * self.page_bytes + self._header_bytes
+                number: int = _unpack_number(body, start)[0]
+                start = number * self.page_bytes + self._header_bytes
                 records.append(_join((key, file[start : start + size])))
             elif start == key_end:
                 records.append(body[at + _NODE_BYTES : start + size])

@@ -300,9 +300,8 @@ class PageVerifier:
         """Returns up to `size_bytes` from the start of a page, and the bounds in its header."""
         data = self._read(number * self._page_bytes, size_bytes)
         _require(len(data) >= self._page_bytes, "the file is truncated")
-        found: int
-        flags: int
-        found, flags, lower, upper = self._unpack_header(data)
+        header: tuple[int, int, int, int] = self._unpack_header(data)
+        found, flags, lower, upper = header
         _require(found == number and flags == kind, "invalid page number or flags")
         if self._is_lmdb_1:
             # LMDB 1.0 would modify a page of a later transaction in place.
@@ -363,10 +362,9 @@ class PageVerifier:
         if is_plain and _extend(self._seed, self._crc_reset.join(records)) == RESIDUE:
             return
         is_main = self._name == _MAIN
-        size: int
-        flag: int
         for key, record, at in zip(keys, records, offsets, strict=True):
-            size, flag, _ = _unpack_node(page, at)
+            node: tuple[int, int, int] = _unpack_node(page, at)
+            size, flag, _ = node
             value = record[len(key) :]
             try:
                 _require(flag == _TABLE if is_main else flag in (0, BIG_VALUE), "flags")
