@@ -155,7 +155,7 @@ class MemoryWriteTxn(MemoryReadTxn):
         self._own_tables: set[str] = set()
         self._own_blocks: set[_Block] = set()
 
-    def put(self, table: str, key: bytes, value: bytes) -> None:
+    def put(self, table: str, key: bytes, value: bytes, successor: bytes = b"") -> None:
         self._store.check_key(table, key)
         target = self._own_table(table)
         if not target.blocks:

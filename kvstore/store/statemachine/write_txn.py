@@ -110,6 +110,7 @@ class PendingState:
         "_committed_leases",
         "_dead",
         "_journaled",
+        "_put_record",
         "_versions",
         "applied",
         "auth_enabled",
@@ -150,6 +151,7 @@ class PendingState:
         Looking up a key's version costs more than writing the next one.
         """
         self.txn = txn
+        self._put_record: Callable[[str, bytes, bytes, bytes], None] = txn.put
         self._versions = versions
         txn.index = self._dead = dead
         self.config = config
@@ -306,7 +308,8 @@ class PendingState:
         """Writes a key. `before` must be `newest(key)`, and `lease` must exist or be 0."""
         main = self.revision + 1
         sub = self.sub
-        ordered = ordered_key(key) if before is None else before.record_key[:-STAMP_BYTES]
+        successor = (before or self._versions.get(key) or ABSENT).record_key
+        ordered = successor[:-STAMP_BYTES] if successor else ordered_key(key)
         if before is None:
             create, version, old_lease = main, 1, 0
             self._dead.created(ordered)
@@ -320,9 +323,10 @@ class PendingState:
         at = revision_key(main, sub)
         self.puts += 1
         self.written_bytes += len(kv)
-        txn.put(REVISIONS, at, kv)
+        self._put_record(REVISIONS, at, kv, b"")
         written = Version(at, create, version, lease, ordered + stamp_of(at))
-        txn.put(KEYS, written.record_key, version_record(create, version, lease))
+        record = version_record(create, version, lease)
+        self._put_record(KEYS, written.record_key, record, successor)
         if lease != old_lease:
             if old_lease:
                 txn.delete(LEASE_KEYS, lease_id(old_lease) + key)
@@ -348,10 +352,11 @@ class PendingState:
             self.journal.append(main, sub, DELETE, key, self._last_value(key))
         self.keys_change -= 1
         txn.put(REVISIONS, at + TOMBSTONE_MARK, tombstone(key))
-        ordered = ordered_key(key)
+        successor = (self._versions.get(key) or ABSENT).record_key
+        ordered = successor[:-STAMP_BYTES] if successor else ordered_key(key)
         stamp = stamp_of(at)
         written = Version(at, 0, 0, 0, ordered + stamp)
-        txn.put(KEYS, written.record_key, b"")
+        txn.put(KEYS, written.record_key, b"", successor)
         self._dead.deleted(ordered, stamp[:FLOOR_BYTES])
         self.remember(key, written)
         if lease:

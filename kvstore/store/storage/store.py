@@ -118,7 +118,7 @@ class ReadTxn(Protocol):
 class WriteTxn(ReadTxn, Protocol):
     """The single open write transaction. It reads its own writes."""
 
-    def put(self, table: str, key: bytes, value: bytes) -> None:
+    def put(self, table: str, key: bytes, value: bytes, successor: bytes = b"") -> None:
         """Writes a record, replacing any existing one.
 
         `successor` is the next key in the table, if known. It speeds up the check of the position.

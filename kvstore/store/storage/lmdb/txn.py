@@ -445,20 +445,23 @@ class LmdbReadTxn:
 
 
 class _TableWriter:
-    """A table and its cursor in the write transaction, which every put needs."""
+    """A table and its cursor in the write transaction. Every put calls several of the cursor's
+    methods, so they are looked up only once."""
 
-    __slots__ = ("cursor", "put", "spec")
+    __slots__ = ("cursor", "key", "next", "put", "spec")
 
     def __init__(self, spec: LmdbTable, cursor: Any) -> None:
         self.spec = spec
         self.cursor = cursor
         self.put: Any = cursor.put
+        self.next: Any = cursor.next
+        self.key: Any = cursor.key
 
 
 class LmdbWriteTxn(LmdbReadTxn):
     """The write transaction; implements `store.WriteTxn`."""
 
-    __slots__ = ("_is_verified", "_large_bytes", "_on_end", "_open", "_publish", "_writers")
+    __slots__ = ("_large_bytes", "_on_end", "_open", "_publish", "_writers")
 
     def __init__(
         self,
@@ -468,19 +471,16 @@ class LmdbWriteTxn(LmdbReadTxn):
         fail: Fail,
         on_end: Callable[[int], None],
         publish: Callable[[Any], None],
-        is_verified: bool,
     ) -> None:
-        """`publish` commits the LMDB transaction. If the store `is_verified`, a page that has not
-        changed has no corrupt key."""
+        """`publish` commits the LMDB transaction."""
         super().__init__(raw, pages, tables, fail)
-        self._is_verified = is_verified
         self._on_end = on_end
         self._publish = publish
         self._open = True
         self._large_bytes = 0
         self._writers: dict[str, _TableWriter] = {}
 
-    def put(self, table: str, key: bytes, value: bytes) -> None:
+    def put(self, table: str, key: bytes, value: bytes, successor: bytes = b"") -> None:
         try:
             writer = self._writers.get(table)
             if writer is None:
@@ -496,24 +496,26 @@ class LmdbWriteTxn(LmdbReadTxn):
                 stored = value + crc.to_bytes(4, "little")
                 # In append mode, LMDB returns False if the key does not sort last.
                 if not spec.grows or not writer.put(key, stored, True, True, True):
-                    writer.put(key, stored)
-                    if not self._is_verified:
-                        self._check_position(spec, writer.cursor, key)
+                    self._insert(writer, key, stored, successor)
             else:
                 _check_long(spec, key)
                 self._long(spec).put(key, value)
         except lmdb.Error as error:
             self._abort_and_fail(f"writing to table {table}", error)
 
-    def _check_position(self, spec: LmdbTable, cursor: Any, key: bytes) -> None:
-        """Verifies the neighbors of the new record at the cursor, or aborts the transaction.
+    def _insert(self, writer: _TableWriter, key: bytes, stored: bytes, successor: bytes) -> None:
+        """Writes a record and verifies its neighbors, like `_check_around` but with one search.
 
-        A corrupt key could send the record to a position where lookups miss it. In a verified
-        store, that key is on a page that has changed, so both a lookup and the commit notice it.
+        A corrupt key could send the record to a position where lookups miss it. The transaction is
+        then aborted. A record that directly precedes its expected successor is in its place.
         """
+        spec, cursor = writer.spec, writer.cursor
+        writer.put(key, stored)
         try:
-            if not cursor.next():
+            if not writer.next():
                 cursor.last()
+            elif successor and writer.key() == successor:
+                return
             elif _verified_key(spec, cursor) > key:
                 cursor.prev()
             else:
@@ -607,10 +609,9 @@ class LmdbLongTxn(LmdbWriteTxn):
         fail: Fail,
         on_end: Callable[[int], None],
         publish: Callable[[Any], None],
-        is_verified: bool,
         thread: Executor,
     ) -> None:
-        super().__init__(raw, pages, tables, fail, on_end, publish, is_verified)
+        super().__init__(raw, pages, tables, fail, on_end, publish)
         self._committer = thread
 
     def commit(self) -> None:

@@ -29,10 +29,11 @@ from kvstore.store.statemachine import (
     keys_named,
 )
 from kvstore.store.statemachine.command import batch_payload
+from kvstore.store.statemachine.tables import KEYS
 from kvstore.store.storage.errors import StorageError, StoreFullError
 from kvstore.store.storage.store import Store
 from raft.types import Entry
-from tests.support.memory_store import MemoryStore
+from tests.support.memory_store import MemoryStore, MemoryWriteTxn
 from tests.unit.store.member.dict_store import DictStore
 from tests.unit.store.statemachine.kit import Bench, finish
 from tests.unit.store.statemachine.stores import KINDS, open_store
@@ -220,3 +221,16 @@ def test_version_cache_matches_store(bench: Bench) -> None:
     batch.abandon()
     bench.put(b"k1")
     assert bench.range(b"k1").kvs[0].version == version + 1
+
+
+@pytest.mark.parametrize("reopens", [False, True])
+def test_every_version_names_the_previous_one_as_its_successor(reopens: bool) -> None:
+    bench = Bench(MemoryStore(StateMachine.TABLES))
+    with patch.object(MemoryWriteTxn, "put", autospec=True, side_effect=MemoryWriteTxn.put) as put:
+        for write in (bench.put, bench.put, bench.delete, bench.put, bench.delete):
+            write(b"a\0b")
+            if reopens:
+                bench.reopen()
+    records = [call.args for call in put.call_args_list if call.args[1] == KEYS]
+    assert len(records) == 5
+    assert [each[4] for each in records] == [b"", *(each[2] for each in records[:-1])]

@@ -19,6 +19,9 @@ MIDDLE = KEYS[15]
 
 WRITES: dict[str, Callable[[WriteTxn, bytes], object]] = {
     "put": lambda txn, key: txn.put("t", key + b"+", b"new"),
+    "put with a successor": lambda txn, key: txn.put(
+        "t", key + b"+", b"new", KEYS[KEYS.index(key) + 1]
+    ),
     "put_many": lambda txn, key: txn.put_many("t", [(key + b"+", b"new")]),
     "put of a long key": lambda txn, key: txn.put("t", key + b"+" * 2000, b"new"),
     "delete": lambda txn, key: txn.delete("t", key),
@@ -56,28 +59,10 @@ def test_misplaced_record_cannot_be_committed(tmp_path: Path) -> None:
             assert view.count("t") == len(KEYS)
 
 
-@pytest.mark.parametrize("then", ["get", "seek", "scan", "commit"])
-@pytest.mark.parametrize(("letter", "key"), [(b"L", KEYS[2]), (b"O", KEYS[28])])
-def test_misdirected_put_in_a_verified_store_is_never_used(
-    tmp_path: Path, then: str, letter: bytes, key: bytes
-) -> None:
-    """The put does not check its position, but whatever follows notices the changed page."""
-    path = tmp_path / "store"
-    with closing(LmdbStore(path, TABLES)) as store:
-        with closing(store.write()) as txn:
-            txn.put_many("t", [(each, b"old") for each in KEYS])
-            txn.commit()
-        store.is_verified = True
-        with path.open("r+b") as file:
-            file.seek(file.read().index(MIDDLE))
-            file.write(MIDDLE.replace(b"M", letter))
-        with closing(store.write()) as txn:
-            txn.put("t", key + b"+", b"new")
-            steps = {
-                "get": lambda: txn.get("t", key + b"+"),
-                "seek": lambda: txn.seek("t", key),
-                "scan": lambda: next(txn.scan("t", key)),
-                "commit": txn.commit,
-            }
-            with pytest.raises(StoreCorruptError):
-                steps[then]()
+@pytest.mark.parametrize("key", [b"a", KEYS[2] + b"+", b"z"])
+@pytest.mark.parametrize("successor", [KEYS[0], KEYS[3], b"missing"])
+def test_successor_is_only_a_hint(tmp_path: Path, key: bytes, successor: bytes) -> None:
+    with closing(LmdbStore(tmp_path / "store", TABLES)) as store, closing(store.write()) as txn:
+        txn.put_many("t", [(each, b"old") for each in KEYS])
+        txn.put("t", key, b"new", successor)
+        assert [each for each, _ in txn.scan("t")] == sorted([*KEYS, key])
