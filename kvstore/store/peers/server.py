@@ -36,6 +36,7 @@ from kvstore.store.peers.limits import (
 from kvstore.store.peers.window import Acknowledger
 from kvstore.store.peers.wire import (
     TRANSFERS,
+    UNKNOWN_PURPOSE,
     VERSION,
     FrameError,
     FrameKind,
@@ -365,7 +366,7 @@ class InboundConnection(_AcceptedConnection):
         if hello.version != VERSION:
             return f"unsupported peer protocol version {hello.version}; expected {VERSION}"
         if hello.purpose not in tuple(Purpose):
-            return f"no connection serves the purpose {hello.purpose}"
+            return f"{UNKNOWN_PURPOSE} {hello.purpose}"
         return self._peers.rejection_reason(hello)
 
     # ---- messages and RPCs -----------------------------------------------------------------

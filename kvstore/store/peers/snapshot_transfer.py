@@ -12,7 +12,6 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -43,6 +42,7 @@ from kvstore.store.peers.limits import (
 )
 from kvstore.store.peers.window import Window
 from kvstore.store.peers.wire import (
+    UNKNOWN_PURPOSE,
     FrameError,
     FrameKind,
     Hello,
@@ -205,8 +205,12 @@ async def _connect(
 ) -> _SnapshotConnection:
     """Opens the connection. A member of version 1.1 rejects the first attempt."""
     connection = _SnapshotConnection(Purpose.SNAPSHOT, window)
-    with suppress(PeerRejectedError):
+    try:
         await dialer.dial(url, target, Purpose.SNAPSHOT, connection)
+    except PeerRejectedError as error:
+        if UNKNOWN_PURPOSE not in str(error):
+            raise
+    else:
         return connection
     connection = _SnapshotConnection(Purpose.CHUNKS, window)
     await dialer.dial(url, target, Purpose.CHUNKS, connection)

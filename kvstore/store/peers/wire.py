@@ -116,6 +116,9 @@ class Purpose(IntEnum):
 TRANSFERS: Final = (Purpose.SNAPSHOT, Purpose.CHUNKS)
 """The purposes of connections that carry a snapshot."""
 
+UNKNOWN_PURPOSE: Final = "no connection serves the purpose"
+"""The start of the reason with which a member rejects a purpose of a later version."""
+
 
 class Hello(NamedTuple):
     """The handshake of the dialing side."""

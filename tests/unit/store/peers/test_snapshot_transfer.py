@@ -412,7 +412,7 @@ async def test_member_of_version_1_1_is_sent_chunks(
 
         def rejection_reason(hello: wire.Hello) -> str:
             purposes.append(hello.purpose)
-            return "unknown purpose" if hello.purpose == wire.Purpose.SNAPSHOT else ""
+            return "no connection serves the purpose 4" if hello.purpose == 4 else ""
 
         monkeypatch.setattr(two.peers, "rejection_reason", rejection_reason)
         path = snapshot_file(tmp_path / "out", 10 * 1024**2)
