@@ -28,7 +28,11 @@ _DEPTH_MAX: Final = 32
 
 
 class BulkScan:
-    """One table as a read transaction sees it. All iterators raise StoreCorruptError."""
+    """One table as a read transaction sees it.
+
+    The iterators raise StoreCorruptError. They read the store's mapping, so they must not be used
+    after the transaction has ended.
+    """
 
     def __init__(self, raw: Any, table: Any) -> None:
         """Takes an LMDB transaction and an `LmdbTable`. Raises lmdb.Error."""

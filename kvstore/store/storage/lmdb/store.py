@@ -111,7 +111,9 @@ class LmdbStore:
         """Begins and ends long transactions. Its thread starts on first use."""
 
         if map_bytes is None:
-            map_bytes = max(MAP_QUOTA_FACTOR * quota_bytes, MAP_BYTES_MIN)
+            # A reader does not know the quota, and its map must allow for the writer's growth.
+            expected_bytes = path.stat().st_size if read_only and path.exists() else quota_bytes
+            map_bytes = max(MAP_QUOTA_FACTOR * expected_bytes, MAP_BYTES_MIN)
         store_point("store.before_open", path)
         try:
             self._env = open_file(
@@ -240,17 +242,9 @@ class LmdbStore:
                 self._fail,
                 self._write_ended,
                 self._commit,
-                self.is_verified,
             )
         return LmdbLongTxn(
-            raw,
-            pages,
-            self._tables,
-            self._fail,
-            self._write_ended,
-            self._commit,
-            self.is_verified,
-            thread,
+            raw, pages, self._tables, self._fail, self._write_ended, self._commit, thread
         )
 
     def _commit(self, raw: Any) -> None:
