@@ -92,7 +92,7 @@ SMALL_BATCH_BYTES = 256 * 1024
 """The size of a batch while the sweep of compacted versions must catch up."""
 
 HELD_BATCH_ENTRIES = 2_048
-HELD_BATCH_BYTES = 1024 * 1024
+HELD_BATCH_BYTES = 768 * 1024
 """Limits on a held batch, whose changes must stay within OBSERVED_CHANGES_MAX. A larger one is
 worth its own store commit."""
 HELD_ENTRIES = 4_096

@@ -236,12 +236,7 @@ class LmdbStore:
         self._writing = True
         if thread is None:
             return LmdbWriteTxn(
-                raw,
-                pages,
-                self._tables,
-                self._fail,
-                self._write_ended,
-                self._commit,
+                raw, pages, self._tables, self._fail, self._write_ended, self._commit
             )
         return LmdbLongTxn(
             raw, pages, self._tables, self._fail, self._write_ended, self._commit, thread
