@@ -65,5 +65,5 @@ def test_an_expiry_entry_is_limited_by_the_keys_of_its_leases(keys, key_bytes, p
         leader.core.applier.recorded = applied = []
         sim.until(lambda: not leader.machine.leases, 4)
         commands = [decode(entry.data) for entry in applied if entry.data]
-        expiries = [each.payload for each in commands if each.kind == CommandKind.LEASE_EXPIRE]
+        expiries = [payload for kind, _, payload in commands if kind == CommandKind.LEASE_EXPIRE]
         assert [len(read_expiry(each)[1]) for each in expiries] == [per_entry] * (12 // per_entry)
