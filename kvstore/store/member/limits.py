@@ -227,8 +227,9 @@ REPAIR_LOG_INTERVAL_S = 10.0
 SNAPSHOT_CHECK_S = 1.0
 """The interval between checks for whether a periodic snapshot is due."""
 
-SNAPSHOT_POSTPONEMENT_S = 60.0
-"""For how long a periodic snapshot that is due leaves the disk to backups and transfers."""
+SNAPSHOT_POSTPONEMENT_S = 300.0
+"""For how long a periodic snapshot that is due leaves the disk to backups and transfers. Those of
+several gigabytes take minutes. A member whose disk is short does not wait."""
 
 SNAPSHOT_RETRY_S = 10.0
 """The delay after a failed periodic snapshot. A full disk may stay full for a long time."""
