@@ -27,6 +27,7 @@ from kvstore.store.member.limits import (
     FIRST_STREAM_CHUNK_KEYS,
     LARGE_RESPONSE_BYTES,
     MAX_STREAM_CHUNK_KEYS,
+    SHORT_TXN_KEYS,
 )
 from kvstore.store.member.reads.metered_read import MeteredRead, read_metered
 from kvstore.store.member.reads.read_jobs import Caller, Read, Reading
@@ -203,11 +204,12 @@ class KeyValues:
             body = yield from view.read_txn(request)
             return ReadResult(view.revision, body)
 
+        short = _reads_few_keys(request)
         if caller is None and has_task_reservation():  # which covers this read
-            self.read(job, done, linearizable=not serializable)
+            self.read(job, done, linearizable=not serializable, short=short)
             return
         # The results of the operations are joined, which makes a second copy.
-        read = MeteredRead(self.read, job, caller, copies=2, retry=caller is None)
+        read = MeteredRead(self.read, job, caller, copies=2, short=short, retry=caller is None)
         read.send(read.releasing(done), linearizable=not serializable)
 
     def range(
@@ -366,6 +368,17 @@ class ElectionRetry:
                 loop.call_soon(self.start)
                 return
         self._done(value, error)
+
+
+def _reads_few_keys(request: rpc_pb2.TxnRequest) -> bool:
+    """Returns whether a read-only transaction is as short as a few reads of single keys."""
+    compares, success, failure = request.compare, request.success, request.failure
+    if len(compares) + len(success) + len(failure) > SHORT_TXN_KEYS:
+        return False
+    return not any(compare.range_end for compare in compares[:]) and all(
+        operation.HasField("request_range") and not operation.request_range.range_end
+        for operation in success[:] + failure[:]
+    )
 
 
 def _read_range(

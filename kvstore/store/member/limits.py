@@ -127,6 +127,9 @@ MAX_PINNED_VIEWS = 24
 MAX_PINNED_VIEWS_PER_CLIENT = MAX_PINNED_VIEWS // 2
 """The share of those that one client may hold, so that it cannot starve others."""
 
+SHORT_TXN_KEYS = 8
+"""A read-only transaction of at most this many single keys is queued with the reads of one key."""
+
 UNPINNED_READS = 32
 """The maximum number of short reads that run on held entries. More are worth a store commit."""
 
