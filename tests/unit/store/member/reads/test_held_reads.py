@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -18,7 +19,8 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from kvstore.store.member.limits import UNPINNED_READS
+from kvstore.store.member.callbacks import awaited
+from kvstore.store.member.limits import SHORT_TXN_KEYS, UNPINNED_READS
 from kvstore.store.member.reads.read_jobs import Read, ReadJobs
 from kvstore.store.statemachine import CommandKind
 from kvstore.store.statemachine.features import KNOWN, ZOOKEEPER, features_payload
@@ -171,3 +173,31 @@ async def test_last_held_write_raises_the_quota_alarm(tmp_path: Path) -> None:
         await until_async(lambda: node.machine.cluster_version)
         await put(node, b"k", bytes(200_000))
         await until_async(lambda: node.status.alarms() == [(node.member_id, NOSPACE)])
+
+
+GET = {"request_range": {"key": b"k"}}
+
+
+@pytest.mark.parametrize(
+    ("request_", "is_short"),
+    [
+        (TxnRequest(success=[GET] * SHORT_TXN_KEYS), True),
+        (TxnRequest(compare=[{"key": b"other"}], success=[GET], failure=[GET]), True),
+        (TxnRequest(success=[GET] * (SHORT_TXN_KEYS + 1)), False),
+        (TxnRequest(compare=[{"key": b"x", "range_end": b"y"}], success=[GET]), False),
+        (TxnRequest(success=[GET, {"request_range": {"key": b"a", "range_end": b"z"}}]), False),
+        (TxnRequest(success=[GET], failure=[{"request_txn": {"success": [GET]}}]), False),
+    ],
+)
+@on_loop
+async def test_transaction_of_a_few_keys_is_a_short_read(
+    tmp_path: Path, request_: TxnRequest, is_short: bool
+) -> None:
+    async with running(tmp_path, "a") as nodes:
+        node = nodes.by_name["a"]
+        await put(node, b"k", b"held")
+        with patch.object(node.kv, "read", wraps=node.kv.read) as read:
+            result = await awaited(lambda done: node.kv.read_txn(request_, True, done))
+        assert read.call_args.kwargs["short"] is is_short
+        first = TxnResponse.FromString(result.body).responses[0]
+        assert first.response_range.kvs[0].value == b"held"
