@@ -70,7 +70,7 @@ def test_buffered_writes_are_limited_by_count_size_and_age() -> None:
 
 
 @pytest.mark.parametrize(
-    ("size", "ticks"), [(1, HELD_TICKS), (HELD_ENTRY_BYTES * (HELD_TICK_ENTRIES // 9 + 1), 9)]
+    ("size", "ticks"), [(1, HELD_TICKS), (HELD_ENTRY_BYTES * (HELD_TICK_ENTRIES // 18 + 1), 9)]
 )
 def test_steady_writes_share_a_commit_across_ticks(size: int, ticks: int) -> None:
     cluster = Cluster(1)
@@ -78,11 +78,12 @@ def test_steady_writes_share_a_commit_across_ticks(size: int, ticks: int) -> Non
     cluster.tick(2)
     behind = []
     for _ in range(2 * ticks):
-        cluster.put(leader, b"k", b"v" * size)
-        cluster.settle()
+        for _ in range(2):  # One put of both sizes would be too large to be held.
+            cluster.put(leader, b"k", b"v" * size)
+            cluster.settle()
         cluster.tick()
         behind.append(leader.core.applier.applied_index - _stored_index(leader))
-    assert behind == [*range(1, ticks), 0] * 2
+    assert behind == [*range(2, 2 * ticks, 2), 0] * 2
 
 
 def _published(peer: Peer) -> list[int | None]:
