@@ -455,7 +455,7 @@ class SnapshotReception:
                     await self._next()
             if self._chunks:
                 batches.append(self._start_batch(receiver))
-            # No more data is acknowledged, so the sender hears only keepalives.
+            # No more data is acknowledged, so the sender receives only keepalives.
             with running(self._send_keepalives()):
                 while batches:
                     await _finish_oldest(batches)

@@ -101,7 +101,7 @@ class ReadTxn(Protocol):
     ) -> Iterator[tuple[list[bytes], list[bytes]]]:
         """Yields the keys and the values of a whole table without long keys, `counts` at a time.
 
-        This costs a third as much as `scan`. Raises StoreCorruptError unless the counts add up to
+        This costs much less than `scan`. Raises StoreCorruptError unless the counts add up to
         the number of records that the table has and should have.
         """
 

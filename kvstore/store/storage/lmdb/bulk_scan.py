@@ -1,7 +1,7 @@
 """Reads a whole table with as little work per record as possible, for backups.
 
 It splits the leaves itself, because an LMDB cursor releases the GIL for every record, which takes
-longer than all other work.
+about as long as all other work.
 
 The checksums, the order of the keys and the number of records together prove that every record is
 intact and that none is missing, so the table's pages need no separate verification.

@@ -411,7 +411,7 @@ def truncation_error(env: lmdb.Environment, path: Path) -> str:
 # µs of a 17 µs put. The pages are therefore written in small groups before LMDB uses them.
 
 _PREALLOCATED_PAGES: Final = 4
-"""The pages per write. With single pages, the system calls cost more than larger folios do."""
+"""The pages per write. More need fewer system calls, but make larger folios."""
 
 
 class Preallocator:
