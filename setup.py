@@ -32,7 +32,8 @@ COMPILED = {
     "page_format branch_cache leaf_nodes bulk_scan pages",
     "kvstore/store/storage/wal": "log format index writer",
     "kvstore/store/statemachine": "apply batch command cost estimates write_txn named_keys "
-    "handlers change_journal jobs leases machine mvcc results tables txn txn_outline wire",
+    "handlers change_journal jobs leases machine mvcc namespaces results tables txn txn_outline "
+    "wire",
     "kvstore/store/statemachine/compaction": "sweep key_sweep dead_ranges overwritten",
     "kvstore/store/statemachine/reads": "folder_cache key_counts range_cache ranges view",
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",

@@ -13,12 +13,17 @@ from enum import IntEnum
 
 __all__ = (
     "CATALOGUE",
+    "DETAIL_METADATA",
     "Code",
     "EtcdError",
     "UnparsedRequestError",
     "detach",
     "lookup",
 )
+
+
+DETAIL_METADATA = "kvstore-detail"
+"""The trailing metadata of a gRPC call that carries `EtcdError.detail`, percent-encoded."""
 
 
 class Code(IntEnum):
@@ -46,6 +51,9 @@ class Code(IntEnum):
 class EtcdError(Exception):
     """An error with the status code and message that are sent to the client."""
 
+    detail = ""
+    """An explanation that is sent beside the message, which must stay the same as etcd's."""
+
     def __init__(self, code: Code, message: str, *, outcome_known: bool = True) -> None:
         super().__init__(message)
         self.code = code
@@ -62,6 +70,21 @@ class EtcdError(Exception):
 
     def __hash__(self) -> int:
         return hash((self.code, self.message))
+
+    def with_detail(self, detail: str) -> EtcdError:
+        """Returns an equal error with a `detail`."""
+        error = EtcdError(self.code, self.message, outcome_known=self.outcome_known)
+        error.detail = detail
+        return error
+
+    def copy(self) -> EtcdError:
+        """Returns a copy without a traceback, for one of several places that raise this error."""
+        return self.with_detail(self.detail)
+
+    @property
+    def explanation(self) -> str:
+        """The message with its detail, for protocols whose clients do not match on the text."""
+        return f"{self.message}: {self.detail}" if self.detail else self.message
 
     @property
     def retryable(self) -> bool:
@@ -213,6 +236,9 @@ NO_PASSWORD_USER = _error(
     Code.UNKNOWN, "auth: authentication failed, password was given for no password user"
 )
 PASSWORD_TOO_LONG = _error(Code.UNKNOWN, "bcrypt: password length exceeds 72 bytes")
+NAMESPACE_NOT_GRANTED = _error(
+    Code.FAILED_PRECONDITION, "kvstore: namespace is not granted to the role"
+)
 TOKEN_EXISTS = _error(Code.ALREADY_EXISTS, "kvstore: token name already exists")
 TOKEN_NOT_FOUND = _error(Code.NOT_FOUND, "kvstore: token name not found")
 VERIFY_ONLY_KEY = _error(Code.UNKNOWN, "auth: token signing attempted with verify-only key")

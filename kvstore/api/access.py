@@ -116,6 +116,10 @@ class AccessApi:
         """Returns a new token for a user. Raises AUTH_FAILED for a wrong password."""
         return self._logins.log_in(name, password, caller)
 
+    def holder_of(self, token: str) -> Principal | None:
+        """Returns the principal of a long-lived token, or None if it is unknown or has expired."""
+        return self._authenticator.holder_of(token)
+
     # ---- authenticating RPCs ---------------------------------------------------------------
 
     def authenticate_call(self, source: CredentialSource) -> Awaitable[Principal | None]:

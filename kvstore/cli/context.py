@@ -201,7 +201,8 @@ def wrap_etcd_errors(prefix: str) -> Iterator[None]:
     except EtcdError as error:
         if error.message not in CATALOGUE:
             raise
-        raise CliError(f"{prefix} ({error.message})") from None
+        detail = f"\n  {error.detail}" if error.detail else ""
+        raise CliError(f"{prefix} ({error.message}){detail}") from None
 
 
 def _counted(

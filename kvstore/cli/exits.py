@@ -40,8 +40,7 @@ _TERMINAL_HINTS: Final = {
         "including any colon"
     ),
     "etcdserver: permission denied": (
-        "list the user's permissions with `kvstore user get NAME --detail`; a range that "
-        "includes ZooKeeper's tree also needs a permission in the role zookeeper-keys"
+        "list the user's permissions with `kvstore user get NAME --detail`"
     ),
     "etcdserver: invalid auth token": "the token has expired or was revoked",
     "etcdserver: root user does not exist": "add it first: kvstore user add root",
@@ -165,7 +164,7 @@ def _describe_rpc_error(failure: Exception) -> tuple[str, int]:
             f"lost the connection to {endpoint} ({_reason(failure.message)}){outcome_note}",
             ERROR,
         )
-    hint = _HINTS.get(failure.message)
+    hint = failure.detail or _HINTS.get(failure.message)
     if hint is None and sys.stderr.isatty():
         hint = _TERMINAL_HINTS.get(failure.message)
     code = BAD_CONNECTION if isinstance(failure, LoginError) else ERROR

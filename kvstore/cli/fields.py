@@ -142,7 +142,7 @@ _LAYOUTS: dict[str, _Layout] = {
     # kvstore's own services return no header.
     "done": lambda it: _HEADER(it) if "header" in it.DESCRIPTOR.fields_by_name else (),
     "token": _fields(Secret="secret"),
-    "tokens": _each(lambda it: it.tokens, _fields(Token="name", User="user")),
+    "tokens": _each(lambda it: it.tokens, _fields(Token="name", User="user", Expires="expires_ms")),
     "role": _joined(_HEADER, _each(lambda it: it.perm, _PERMISSION)),
     "roles": _joined(_HEADER, lambda it: [" ".join(('"Roles" :', *map(quoted, it.roles)))]),
     "revoked_permission": _HEADER,

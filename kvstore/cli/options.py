@@ -7,6 +7,7 @@ and `=false`, and `-w=json` is equivalent to `-wjson`.
 from __future__ import annotations
 
 import os
+import re
 import signal
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -81,7 +82,18 @@ class _Duration(click.ParamType):  # type: ignore[type-arg,unused-ignore]  # gen
             self.fail(f"{value!r:.100} is not a duration such as 5s, 300ms or 1m30s", param, ctx)
 
 
+class _LongDuration(_Duration):
+    """A duration that may also be a number of days: 90d."""
+
+    def convert(
+        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        days = re.fullmatch(r"([0-9]{1,5})d", value) if isinstance(value, str) else None
+        return super().convert(f"{24 * int(days[1])}h" if days else value, param, ctx)
+
+
 DURATION = _Duration()
+LONG_DURATION = _LongDuration()
 
 
 class GlobalOption(click.Option):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any
 
+from kvstore.base.timestamps import format_second
 from kvstore.cli.go_format import duration, size
 
 type Rows = tuple[Sequence[str], list[list[str]]]
@@ -112,9 +113,12 @@ def listing(response: tuple[Rows, Any]) -> Rows:
     return response[0]
 
 
-def _tokens(response: Any) -> Rows:
+def tokens(response: Any) -> Rows:
     """Returns the rows for a ListTokensResponse."""
-    return ("Token", "User"), [[each.name, each.user] for each in response.tokens]
+    return ("Token", "User", "Expires"), [
+        [each.name, each.user, format_second(each.expires_ms / 1000) if each.expires_ms else ""]
+        for each in response.tokens
+    ]
 
 
 def _table_writer(table: Table) -> Callable[..., Iterator[str]]:
@@ -127,7 +131,7 @@ TABLES: Mapping[str, Callable[..., Iterator[str]]] = MappingProxyType(
         "status": _table_writer(_status_with_sizes),
         "hash": _table_writer(hashes),
         "health": _table_writer(_health),
-        "tokens": _table_writer(_tokens),
+        "tokens": _table_writer(tokens),
         "listing": _table_writer(listing),
         "snapshot_status": _table_writer(_snapshot_origin),
     }

@@ -207,7 +207,7 @@ WRITERS: Mapping[str, Callable[..., Lines]] = MappingProxyType(
         "revoked_permission": _revoked_permission,
         "token": lambda response, _printer: (response.secret,),
         "tokens": lambda response, _printer: (
-            f"{each.name}, {each.user}" for each in response.tokens
+            ", ".join(filter(None, row)) for row in rows.tokens(response)[1]
         ),
         "listing": _joined(rows.listing),
         "snapshot_status": _joined(rows.snapshot_status),

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self
+from urllib.parse import unquote
 
 from kvstore.client.call import Effect, Method, Unary
 from kvstore.client.errors import (
@@ -43,7 +44,7 @@ from kvstore.client.transport.endpoints import Endpoint, Rotation, parse_endpoin
 from kvstore.client.transport.forks import no_fork, reset_in_child, track_channel, unusable_reason
 from kvstore.client.transport.tls import Pem, Tls
 from kvstore.client.wakeup import Wakeup
-from kvstore.errors import CATALOGUE
+from kvstore.errors import CATALOGUE, DETAIL_METADATA
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -245,7 +246,8 @@ class ConnectionBase(ABC):
 
     def failure(self, status: Any, endpoint: Endpoint, effect: Effect = Effect.READ) -> KvError:
         """Converts a failed RPC to a KvError, and fails over if the endpoint is at fault."""
-        error = self.failure_of(status.code().value[0], status.details() or "", endpoint, effect)
+        code, message = status.code().value[0], status.details() or ""
+        error = self.failure_of(code, message, endpoint, effect, _detail_of(status))
         if isinstance(error, ConnectError) and not self.threads_gone:
             self._check_name(endpoint, error)
         return error
@@ -304,9 +306,12 @@ class ConnectionBase(ABC):
             options.setdefault("grpc.service_config", _RANDOM_ADDRESS)
         return list(options.items())
 
-    def failure_of(self, code: int, message: str, endpoint: Endpoint, effect: Effect) -> KvError:
+    def failure_of(
+        self, code: int, message: str, endpoint: Endpoint, effect: Effect, detail: str = ""
+    ) -> KvError:
         """Like `failure`, for a status code and message."""
         error = from_status(code, message, write=effect is not Effect.READ, endpoint=endpoint.text)
+        error.detail = detail
         if blames_endpoint(error):
             self.leader_confirmed = False
             self.rotation.failed(endpoint)
@@ -556,3 +561,9 @@ def _channel_options(
         options["grpc.ssl_target_name_override"] = server_name
     options.update(extra)
     return list(options.items())
+
+
+def _detail_of(status: Any) -> str:
+    """Returns the explanation that a member has sent beside the status of an RPC, or ""."""
+    values = (value for name, value in status.trailing_metadata() or () if name == DETAIL_METADATA)
+    return unquote(next(values, ""))

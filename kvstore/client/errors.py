@@ -64,6 +64,7 @@ class KvError(EtcdError):
     Attributes:
         code: The gRPC status code.
         message: The status message.
+        detail: The member's explanation, such as the missing permission, or an empty string.
         outcome: Whether a write was applied despite the error.
         endpoint: The endpoint that failed, or an empty string.
     """

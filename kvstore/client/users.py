@@ -2,18 +2,21 @@
 
     client.call(users.user_add("al", "secret"))
 
-Once authentication is enabled, these require the `root` role. Any user may call `auth_status`, and
-read their own user and roles.
+Once authentication is enabled, these require the `root` role. Any user may call `auth_status`,
+read their own user and roles, and list and rotate their own tokens.
 """
 
 from __future__ import annotations
 
+from math import ceil
 from typing import Any
 
 from kvstore.client.call import Effect, Unary
 from kvstore.client.keys import NUL, Key, span
 from kvstore.client.requests import RedactedRequest
+from kvstore.model.names import ServiceName, check_service, service_prefix
 from kvstore.pb import auth_pb2 as auth
+from kvstore.pb import roles_pb2 as roles
 from kvstore.pb import rpc_pb2 as pb
 from kvstore.pb import tokens_pb2 as tokens
 
@@ -24,12 +27,17 @@ __all__ = (
     "role_add",
     "role_delete",
     "role_get",
+    "role_grant_namespace",
     "role_grant_permission",
+    "role_grant_service",
     "role_list",
+    "role_revoke_namespace",
     "role_revoke_permission",
+    "role_revoke_service",
     "token_create",
     "token_list",
     "token_revoke",
+    "token_rotate",
     "user_add",
     "user_delete",
     "user_get",
@@ -191,17 +199,67 @@ def role_revoke_permission(
     return _change(request)
 
 
-def token_create(name: str, user: str = "") -> Unary[str]:
-    """Creates a token that is valid until it is revoked. etcd servers do not support this.
+def role_grant_namespace(name: str, namespace: str, *, write: bool = False) -> Unary[None]:
+    """Grants a role everything in a namespace, replacing an earlier grant of that namespace.
+
+    That is its services, settings, secrets, statistics and mesh resources, and the keys with the
+    prefix `/namespaces/NAMESPACE/`. etcd servers do not support this.
+
+    Args:
+        name: Role name. The role is created if it does not exist.
+        namespace: Name of the namespace. `registry.create_namespace` creates it.
+        write: Allow writes in addition to reads.
+    """
+    request = roles.GrantNamespaceRequest(role=name, namespace=namespace, writable=write)
+    return _change(request).repeatable()
+
+
+def role_revoke_namespace(name: str, namespace: str) -> Unary[None]:
+    """Revokes the grant of `namespace` from the role `name`."""
+    return _change(roles.RevokeNamespaceRequest(role=name, namespace=namespace))
+
+
+def role_grant_service(name: str, service: str, *, namespace: str = "default") -> Unary[None]:
+    """Lets the role `name` look up, watch and call `service` in `namespace`."""
+    return role_grant_permission(name, _instances(namespace, service), read=True, prefix=True)
+
+
+def role_revoke_service(name: str, service: str, *, namespace: str = "default") -> Unary[None]:
+    """Revokes the permission of the role `name` for `service` in `namespace`."""
+    return role_revoke_permission(name, _instances(namespace, service), prefix=True)
+
+
+def _instances(namespace: str, service: str) -> bytes:
+    check_service(namespace, service)
+    return service_prefix(ServiceName(namespace, service))
+
+
+def token_create(name: str, user: str = "", *, ttl: float = 0) -> Unary[str]:
+    """Creates a long-lived token. etcd servers do not support this.
 
     Args:
         name: Name of the token.
         user: User whose permissions the token has. Defaults to the user called `name`.
+        ttl: The token's lifetime in seconds. With 0, it is valid until it is revoked.
 
     Returns:
         An operation whose result is the token, which cannot be retrieved again.
     """
-    request = tokens.CreateTokenRequest(name=name, user=user)
+    request = tokens.CreateTokenRequest(name=name, user=user, ttl_s=ceil(ttl))
+    return Unary.of(request, Effect.WRITE, lambda m: str(m.secret))
+
+
+def token_rotate(name: str = "", *, grace: float = 3600) -> Unary[str]:
+    """Gives a token a new secret, with the lifetime that the token was created with.
+
+    Args:
+        name: Name of the token. Defaults to the token that the client uses.
+        grace: How many seconds the former secrets stay valid at most.
+
+    Returns:
+        An operation whose result is the new secret, which cannot be retrieved again.
+    """
+    request = tokens.RotateTokenRequest(name=name, grace_s=ceil(grace))
     return Unary.of(request, Effect.WRITE, lambda m: str(m.secret))
 
 

@@ -418,11 +418,7 @@ class WriteBatcher:
             for each in batch:
                 if not each.future.done():
                     # Each waiter needs its own exception, because raising one attaches a traceback.
-                    each.future.set_exception(
-                        EtcdError(
-                            failure.code, failure.message, outcome_known=failure.outcome_known
-                        )
-                    )
+                    each.future.set_exception(failure.copy())
 
 
 def _entry_key(write: _QueuedWrite) -> tuple[bytes, int]:

@@ -10,6 +10,8 @@ from kvstore import client
 from kvstore.cli.context import Session, as_bytes, takes_arguments, takes_one_argument
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import Decorator, TextGroup
+from kvstore.cli.service_output.arguments import namespace_option, service_argument
+from kvstore.client.registry.admin_operations import create_namespace
 
 _prefix = click.option("--prefix", is_flag=True, help="Apply to all keys with the prefix KEY.")
 _from_key = click.option(
@@ -22,8 +24,8 @@ _from_key = click.option(
 @click.group(
     cls=TextGroup,
     examples=(
-        "kvstore role add payment",
-        "kvstore role grant-permission payment readwrite /payment/ --prefix",
+        "kvstore role grant-namespace payment readwrite payment",
+        "kvstore role grant-permission payment read /settings/ --prefix",
     ),
 )
 def role() -> None:
@@ -126,6 +128,69 @@ def revoke_permission(
         key=as_bytes(keys[0]),
         range_end=call.request.range_end,
     )
+
+
+@role.command(
+    "grant-namespace",
+    examples=(
+        "kvstore role grant-namespace payment readwrite payment",
+        "kvstore role grant-namespace support read payment",
+    ),
+)
+@click.argument("name")
+@click.argument("kind", metavar="read|readwrite", type=click.Choice(["read", "readwrite"], False))
+@click.argument("namespace")
+@click.pass_obj
+def grant_namespace(session: Session, /, name: str, kind: str, namespace: str) -> None:
+    """Grant a role everything in a namespace. The role and the namespace are created if necessary.
+
+    That is its services, settings, secrets, statistics and mesh resources, and the keys with the
+    prefix /namespaces/NAMESPACE/.
+    """
+    session.reject_formats("table")  # before anything is changed
+    call = client.users.role_grant_namespace(name, namespace, write=kind == "readwrite")
+    response = session.call(call)
+    is_new_namespace = session.call(create_namespace(namespace)).created
+    access = "read" if kind == "read" else "read and write"
+    prefix = response.key_prefix.decode()
+    lines = (
+        f"Role {name} created" if response.role_created else "",
+        f"Namespace {namespace} created" if is_new_namespace else "",
+        f"Role {name} can {access} namespace {namespace} and the keys with the prefix {prefix}",
+    )
+    session.show_done(response, "\n".join(filter(None, lines)))
+
+
+@role.command("revoke-namespace", examples=("kvstore role revoke-namespace support payment",))
+@click.argument("name")
+@click.argument("namespace")
+@click.pass_obj
+def revoke_namespace(session: Session, /, name: str, namespace: str) -> None:
+    """Revoke a namespace from a role."""
+    response = session.call(client.users.role_revoke_namespace(name, namespace))
+    session.show_done(response, f"Namespace {namespace} is revoked from role {name}")
+
+
+@role.command("grant-service", examples=("kvstore role grant-service shop api -n payment",))
+@click.argument("name")
+@service_argument()
+@namespace_option()
+@click.pass_obj
+def grant_service(session: Session, /, name: str, service: str, namespace: str) -> None:
+    """Let a role look up, watch and call one service."""
+    response = session.call(client.users.role_grant_service(name, service, namespace=namespace))
+    session.show_done(response, f"Role {name} can call {service} in namespace {namespace}")
+
+
+@role.command("revoke-service", examples=("kvstore role revoke-service shop api -n payment",))
+@click.argument("name")
+@service_argument()
+@namespace_option()
+@click.pass_obj
+def revoke_service(session: Session, /, name: str, service: str, namespace: str) -> None:
+    """Revoke a role's permission for one service."""
+    response = session.call(client.users.role_revoke_service(name, service, namespace=namespace))
+    session.show_done(response, f"Service {service} in {namespace} is revoked from role {name}")
 
 
 def _range(keys: tuple[str, ...], prefix: bool, from_key: bool) -> dict[str, Any]:

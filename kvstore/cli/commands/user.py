@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 import click
 
 from kvstore import client
+from kvstore.base.parsing.go_values import format_duration
 from kvstore.base.parsing.text_files import parse_credential
+from kvstore.base.timestamps import format_second
 from kvstore.cli.context import Session, takes_arguments, takes_one_argument
 from kvstore.cli.exits import bad_args
-from kvstore.cli.options import ClientCommand, Decorator, TextGroup
+from kvstore.cli.options import LONG_DURATION, ClientCommand, Decorator, TextGroup
 from kvstore.cli.passwords import prompt_new_password, wipe
 from kvstore.cli.printers import emit
 
@@ -58,7 +61,7 @@ def _new_password(name: str, interactive: bool) -> str:
     examples=(
         "kvstore user add al",
         "kvstore user add al --interactive=false < password.txt",
-        "kvstore user add al --no-password",
+        "kvstore user add al --no-password --role payment",
     )
 )
 @_interactive
@@ -71,8 +74,9 @@ def _new_password(name: str, interactive: bool) -> str:
 @click.option(
     "--no-password",
     is_flag=True,
-    help="Create a user that can authenticate only with a client certificate.",
+    help="Create a user that can authenticate only with a client certificate or a token.",
 )
+@click.option("--role", "roles", multiple=True, metavar="NAME", help="Role to grant. Repeatable.")
 @_name_argument("add")
 @click.pass_obj
 def add(
@@ -82,6 +86,7 @@ def add(
     interactive: bool,
     new_user_password: str,
     no_password: bool,
+    roles: tuple[str, ...],
 ) -> None:
     """Add a user, prompting for the password."""
     password: str | None = new_user_password
@@ -97,7 +102,12 @@ def add(
             password = _new_password(name, interactive)
         elif not password:
             raise bad_args("empty password")
+    for role in roles:
+        if role != "root":  # which need not exist
+            session.call(client.users.role_get(role))  # A mistyped name must create no user.
     response = session.call(client.users.user_add(name, password))
+    for role in roles:
+        response = session.call(client.users.user_grant_role(name, role))
     session.show_done(response, f"User {name} created")
 
 
@@ -178,14 +188,19 @@ def revoke_role(session: Session, /, name: str, role: str) -> None:
     examples=("kvstore user token create prometheus > prometheus.token",),
 )
 def token() -> None:
-    """Manage long-lived access tokens for applications. They are valid until revoked."""
+    """Manage long-lived access tokens for applications."""
 
 
 @token.command(
     examples=(
         "kvstore user token create prometheus > prometheus.token",
-        "kvstore user token create proxy-2 proxy",
+        "kvstore user token create proxy-2 proxy --ttl 90d",
     )
+)
+@click.option(
+    "--ttl",
+    type=LONG_DURATION,
+    help="Lifetime of the token, such as 12h or 90d. By default, it is valid until it is revoked.",
 )
 @takes_arguments(
     "TOKEN [USER]",
@@ -194,16 +209,51 @@ def token() -> None:
     at_most=2,
 )
 @click.pass_obj
-def create(session: Session, /, name: str, user_name: str = "") -> None:
+def create(session: Session, /, name: str, user_name: str = "", *, ttl: float | None) -> None:
     """Create a token named TOKEN with the permissions of USER (default: the user named TOKEN).
 
     The secret is printed only once. The cluster stores only its hash.
     """
-    session.printer.show("token", session.call(client.users.token_create(name, user_name)))
+    if ttl == 0:
+        raise bad_args("--ttl must be positive; omit it for a token that does not expire")
+    session.reject_formats("table")  # before a secret is created that cannot be shown
+    response = session.call(client.users.token_create(name, user_name, ttl=ttl or 0))
+    _show_secret(session, response, f"To revoke it: kvstore user token revoke {name}")
+
+
+@token.command(
+    examples=(
+        "kvstore user token rotate > new.token",
+        "kvstore user token rotate prometheus --grace 0s",
+    )
+)
+@click.option(
+    "--grace",
+    type=LONG_DURATION,
+    default="1h",
+    show_default=True,
+    help="Time for which the former secret stays valid. Use 0s if it has leaked.",
+)
+@takes_arguments("[TOKEN]", "user token rotate accepts at most one token name", at_most=1)
+@click.pass_obj
+def rotate(session: Session, /, name: str = "", *, grace: float) -> None:
+    """Print a new secret for TOKEN (default: the token in use), and restart its lifetime.
+
+    Users can rotate their own tokens.
+    """
+    session.reject_formats("table")
+    response = session.call(client.users.token_rotate(name, grace=grace))
+    former = f"expires within {format_duration(grace)}" if grace else "is no longer valid"
+    _show_secret(session, response, f"The former secret {former}.")
+
+
+def _show_secret(session: Session, response: Any, advice: str) -> None:
+    session.printer.show("token", response)
     if session.output_format == "simple" and session.on_terminal:
+        if response.expires_ms:
+            advice = f"It expires at {format_second(response.expires_ms / 1000)}. {advice}"
         click.echo(
-            "Save this token; it will not be shown again. Pass it in KVSTORE_TOKEN. To revoke it: "
-            f"kvstore user token revoke {name}",
+            f"Save this token; it will not be shown again. Pass it in KVSTORE_TOKEN. {advice}",
             err=True,
         )
 
@@ -211,7 +261,7 @@ def create(session: Session, /, name: str, user_name: str = "") -> None:
 @token.command("list", cls=ClientCommand, examples=("kvstore user token list",))
 @click.pass_obj
 def tokens(session: Session, /) -> None:
-    """List tokens and their users."""
+    """List tokens with their users and expiry. Users see their own, and administrators all."""
     session.printer.show("tokens", session.call(client.users.token_list()))
 
 

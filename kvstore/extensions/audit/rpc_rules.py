@@ -181,8 +181,15 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
     **service_rules(
         "kvstore.auth.v1.Tokens",
         "List",
-        Create=_change("name target_user=user"),
+        Create=_change("name target_user=user ttl_s"),
+        Rotate=_change("name grace_s"),
         Revoke=_change("name"),
+    ),
+    **service_rules(
+        "kvstore.auth.v1.Roles",
+        "",
+        GrantNamespace=_change("role namespace writable"),
+        RevokeNamespace=_change("role namespace"),
     ),
     **service_rules(
         "kvstore.secrets.v1.Secrets",

@@ -27,7 +27,6 @@ from kvstore.extensions.zookeeper.session import MAX_CREDENTIAL_BYTES, MAX_IDENT
 from kvstore.frontends.grpc.authentication import actor_of
 from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.frontends.grpc.keys import prefix_end
-from kvstore.security.tokens import digest_of
 from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
 
 _LOG = logging.getLogger(__name__)
@@ -247,11 +246,9 @@ class Logins:
 
     def by_token(self, token: str, peer: str) -> Principal | None:
         """Returns the principal of a long-lived token, or None if there is no such token."""
-        record = self._access.state.token_of(digest_of(token))
-        if record is None:
-            return None
-        principal = Principal(AuthMethod.TOKEN, record.user, record.fingerprint)
-        self.audit(principal, peer, OK)
+        principal = self._access.holder_of(token)
+        if principal is not None:
+            self.audit(principal, peer, OK)
         return principal
 
     def has_failed(self, name: str, password: str, peer: str) -> bool:

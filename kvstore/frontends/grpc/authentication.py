@@ -215,6 +215,8 @@ class Authenticator:
         """Returns whether a credential can become invalid although `auth` is not replaced."""
         if principal is not None and principal.method is AuthMethod.ACL:
             return (token := self.auth.acl.get(principal.user)) is None or token.expires_ms > 0
+        if principal is not None and principal.method is AuthMethod.TOKEN:
+            return (secret := self.auth.secret_used_by(principal)) is None or secret.expires_ms > 0
         return principal is not None and principal.method in (AuthMethod.LOGIN, AuthMethod.SIGNED)
 
     def authenticate(self, source: CredentialSource) -> None:
@@ -248,11 +250,17 @@ class Authenticator:
         name = getattr(source, "certificate_user", None)
         return None if name is None else _certificate_principal(name)
 
+    def holder_of(self, token: str) -> Principal | None:
+        """Returns the principal of a long-lived token, or None if it is unknown or has expired."""
+        secret = self.auth.secret_of(digest_of(token))
+        if secret is None or (secret.expires_ms and secret.expires_ms <= self._member.wall_ms()):
+            return None
+        return Principal(AuthMethod.TOKEN, secret.token.user, secret.fingerprint)
+
     def _from_long_lived_token(self, token: str, caught_up: bool) -> Principal | None:
         """Returns the principal of a long-lived or signed token, or None if it is invalid."""
-        record = self.auth.token_of(digest_of(token))
-        if record is not None:
-            return Principal(AuthMethod.TOKEN, record.user, record.fingerprint)
+        if (holder := self.holder_of(token)) is not None:
+            return holder
         if token.startswith(SECRET_PREFIX) and not caught_up:
             raise LoginNotAppliedError
         if self.signed is None:

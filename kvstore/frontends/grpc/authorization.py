@@ -62,7 +62,8 @@ RULES: Final[dict[str, AccessRule]] = {
         " UserGrantRole UserRevokeRole RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission"
         " RoleRevokePermission",
     ),
-    **_service_rules("kvstore.auth.v1.Tokens", checked="Create Revoke", admin="List"),
+    **_service_rules("kvstore.auth.v1.Tokens", checked="Create Rotate Revoke List"),
+    **_service_rules("kvstore.auth.v1.Roles", admin="GrantNamespace RevokeNamespace"),
     **_service_rules("kvstore.secrets.v1.Secrets", checked="Put Get List Reseal"),
     **_service_rules("v3lockpb.Lock", recipe="Lock Unlock"),
     **_service_rules("v3electionpb.Election", recipe="Campaign Proclaim Leader Observe Resign"),

@@ -63,10 +63,7 @@ class AwaitableCall(Call):
                 self.future.get_loop().call_soon(reservation.release)
         else:
             # Copy the error, because raising it attaches a traceback.
-            outcome_known = error.outcome_known
-            self.future.set_exception(
-                EtcdError(error.code, error.message, outcome_known=outcome_known)
-            )
+            self.future.set_exception(error.copy())
 
 
 class _ProxyCall(AwaitableCall):
@@ -153,4 +150,4 @@ def client_error(rule: AccessRule, error: EtcdError) -> EtcdError:
         return EtcdError(Code.UNAVAILABLE, error.message)
     if rule is not AccessRule.RECIPE or error not in _AUTH_ERRORS:
         return error
-    return EtcdError(Code.UNKNOWN, error.message, outcome_known=error.outcome_known)
+    return EtcdError(Code.UNKNOWN, error.message).with_detail(error.detail)

@@ -19,7 +19,7 @@ import msgpack
 from kvstore.pb import auth_pb2, etcd_files_pb2
 from kvstore.store.backup import buckets
 from kvstore.store.backup.bbolt_writer import Batch, Bucket, Record, in_memory
-from kvstore.store.statemachine.auth.state import AuthState
+from kvstore.store.statemachine.auth.state import AuthState, key_permissions
 from kvstore.store.statemachine.leases import load_leases
 from kvstore.store.statemachine.membership import conf_state
 from kvstore.store.statemachine.meta import load_carried, load_state, load_sweep
@@ -111,7 +111,7 @@ def _auth(auth: AuthState) -> list[Bucket]:
             name=role.name.encode(),
             keyPermission=[
                 auth_pb2.Permission(permType=each.kind, key=each.key, range_end=each.range_end)  # type: ignore[arg-type]
-                for each in role.permissions
+                for each in key_permissions(role)
             ],
         )
         for role in auth.roles.values()

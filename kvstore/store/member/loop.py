@@ -208,7 +208,7 @@ class MemberLoop:
                 return
             deadline = deadline or self._loop.time() + self.core.timing.request_s
             if error != LEADER_CHANGED or self._loop.time() >= deadline:
-                raise EtcdError(error.code, error.message, outcome_known=error.outcome_known)
+                raise error.copy()
 
     def subscribe_to_turns(self, callback: Callable[[], None]) -> None:
         """Calls `callback` in every turn, after Raft has run."""

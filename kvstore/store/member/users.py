@@ -34,19 +34,22 @@ from kvstore.store.statemachine import (
 )
 from kvstore.store.statemachine.auth.acl import ANONYMOUS_ALIAS, ANONYMOUS_SECRET, alias_of
 from kvstore.store.statemachine.auth.changes import (
+    TEAM_CHANGES,
     AuthChange,
     apply_change,
     change_payload,
     normalize_hash,
 )
-from kvstore.store.statemachine.auth.state import ROOT, Permission, Token, User
+from kvstore.store.statemachine.auth.state import ROOT, Permission, Token, User, listed_permissions
 from kvstore.store.statemachine.command import CommandKind, login_payload
-from kvstore.store.statemachine.features import ACL_TOKENS, AUTH, PRIVATE_DATA
+from kvstore.store.statemachine.features import ACL_TOKENS, AUTH, PRIVATE_DATA, TEAMS
 from kvstore.store.statemachine.limits import SLICE_VALUES
+from kvstore.store.statemachine.namespaces import DATA_ROOT
 
 __all__ = (
     "ANONYMOUS_ALIAS",
     "ANONYMOUS_SECRET",
+    "DATA_ROOT",
     "MEMBER",
     "ROOT",
     "AuthChange",
@@ -61,6 +64,7 @@ __all__ = (
     "Users",
     "alias_of",
     "is_denied",
+    "listed_permissions",
     "normalize_hash",
 )
 
@@ -165,9 +169,17 @@ class Users:
             await self._enable_feature(AUTH)
         if change is AuthChange.ENABLE:
             await self._check_ports()
+        if change in TEAM_CHANGES:
+            await self._enable_feature(TEAMS)
         if change is AuthChange.ACL:
             await self._enable_feature(ACL_TOKENS)
-        return (await member.write_async(CommandKind.AUTH_CHANGE, payload, principal)).revision
+        result = await member.write_async(CommandKind.AUTH_CHANGE, payload, principal)
+        if change is AuthChange.ENABLE:
+            try:
+                await self._enable_feature(TEAMS)  # The first user's leases need an owner too.
+            except EtcdError as error:
+                detach(error)  # A member is old or down, and `TeamUpkeep` tries again.
+        return result.revision
 
     async def protect(self, tree_prefix: bytes = b"") -> None:
         """Withdraws ZooKeeper's prefix, if given, from other APIs, and creates the key for the

@@ -63,6 +63,10 @@ RAISE_REVISION: Final = "raise-revision"
 SPACE_MANAGEMENT: Final = "space-management"
 """The TRIM_JOURNAL command, and alarms that members may clear (`alarms.automatic`)."""
 
+TEAMS: Final = "teams"
+"""Grants of namespaces and expiring tokens (`TEAM_CHANGES`), the QUOTAS command, and the owners of
+leases."""
+
 ZOOKEEPER: Final = "zookeeper"
 """ZooKeeper's nodes and sessions: the ZNODES command."""
 
@@ -89,6 +93,7 @@ KNOWN: Final[dict[str, str]] = {
     INCARNATIONS: "2.0.0",
     PRIVATE_DATA: "2.0.0",
     METERED_WRITES: "2.0.0",
+    TEAMS: "2.0.0",
 }
 """Each feature and the first version that supports it. Features are never removed."""
 
@@ -111,7 +116,7 @@ BASELINE: Final = frozenset(
 )
 """The features of `OLDEST_PEER`, which every member therefore supports."""
 
-ON_DEMAND: Final = BASELINE | {INCARNATIONS, METERED_WRITES, PRIVATE_DATA}
+ON_DEMAND: Final = BASELINE | {INCARNATIONS, METERED_WRITES, PRIVATE_DATA, TEAMS}
 """The features that the leader does not enable automatically."""
 
 

@@ -7,7 +7,7 @@ import struct
 from functools import lru_cache
 from typing import Final
 
-from kvstore.errors import Code, EtcdError
+from kvstore.errors import DETAIL_METADATA, Code, EtcdError
 from kvstore.frontends.grpc.http2 import frames, limits
 from kvstore.frontends.grpc.http2.compression import ACCEPTED
 from kvstore.frontends.grpc.http2.headers import Field, encode
@@ -59,20 +59,24 @@ def _percent_encode(text: str) -> bytes:
     )
 
 
+def _header_text(text: str) -> bytes:
+    encoded = _percent_encode(text)
+    if len(encoded) <= limits.MESSAGE_TEXT_BYTES:
+        return encoded
+    return _HALF_ESCAPE.sub(b"", encoded[: limits.MESSAGE_TEXT_BYTES])
+
+
 def _status(code: Code, text: str) -> list[Field]:
     fields: list[Field] = [(b"grpc-status", b"%d" % code)]
     if text:
-        message = _percent_encode(text)
-        if len(message) > limits.MESSAGE_TEXT_BYTES:
-            message = _HALF_ESCAPE.sub(b"", message[: limits.MESSAGE_TEXT_BYTES])
-        fields.append((b"grpc-message", message))
+        fields.append((b"grpc-message", _header_text(text)))
     return fields
 
 
 @lru_cache(256)
-def trailers(code: Code, text: str) -> bytes:
+def trailers(code: Code, text: str, extra: tuple[Field, ...] = ()) -> bytes:
     """Encodes the trailers of a stream that has already sent headers."""
-    return encode(_status(code, text))
+    return encode([*_status(code, text), *extra])
 
 
 @lru_cache(256)
@@ -91,4 +95,9 @@ def final_block(error: EtcdError | None, *, started: bool) -> bytes:
     otherwise a trailers-only response. None means status OK."""
     if error is None:
         return OK_TRAILERS if started else _OK
-    return (trailers if started else trailers_only)(error.code, error.message)
+    extra: tuple[Field, ...] = ()
+    if error.detail:
+        extra = ((DETAIL_METADATA.encode(), _header_text(error.detail)),)
+    if started:
+        return trailers(error.code, error.message, extra)
+    return trailers_only(error.code, error.message, 200, extra)

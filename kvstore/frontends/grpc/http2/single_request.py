@@ -34,7 +34,7 @@ from kvstore.frontends.grpc.http2.inbox import Inbox
 from kvstore.frontends.grpc.http2.messages import only_message
 from kvstore.frontends.grpc.http2.output import SendState
 from kvstore.frontends.grpc.http2.requests import Request
-from kvstore.frontends.grpc.http2.responses import trailers_only
+from kvstore.frontends.grpc.http2.responses import final_block
 from kvstore.frontends.grpc.http2.sender import Sender, SendingStream
 from kvstore.frontends.grpc.slow_calls import HEAD_BYTES, record_slow_call
 from kvstore.frontends.grpc.streaming import send_all
@@ -307,7 +307,7 @@ class UnaryCall(_SingleRequest):
             self._send_error(error)
 
     def _send_error(self, error: EtcdError) -> None:
-        block = trailers_only(error.code, error.message)
+        block = final_block(error, started=False)
         self._connection.write_headers(self._stream_id, block, end_stream=True)
         self._connection.end(self._stream_id)
 

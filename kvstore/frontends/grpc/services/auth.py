@@ -29,7 +29,13 @@ from kvstore.security.passwords import Passwords
 from kvstore.security.settings import LoginConfig
 from kvstore.security.tokens import digest_of, new_letters
 from kvstore.store.member.member import Member
-from kvstore.store.member.users import ROOT, AuthChange, Permission, normalize_hash
+from kvstore.store.member.users import (
+    ROOT,
+    AuthChange,
+    Permission,
+    listed_permissions,
+    normalize_hash,
+)
 
 _CHANGES: Final = {
     "AuthEnable": AuthChange.ENABLE,
@@ -151,7 +157,7 @@ class AuthService(GrpcService):
         if role is None:
             raise ROLE_NOT_FOUND
         response = pb.AuthRoleGetResponse()
-        for key, range_end, kind in (_ALL_KEYS,) if role.name == ROOT else role.permissions:
+        for key, range_end, kind in [_ALL_KEYS] if role.name == ROOT else listed_permissions(role):
             response.perm.add(permType=kind, key=key, range_end=range_end)
         return response
 

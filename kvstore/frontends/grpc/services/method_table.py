@@ -22,6 +22,7 @@ from kvstore.frontends.grpc.services.lock import LockService
 from kvstore.frontends.grpc.services.maintenance import MaintenanceService
 from kvstore.frontends.grpc.services.reflection import ReflectionService
 from kvstore.frontends.grpc.services.registry import RegistryGrpcService
+from kvstore.frontends.grpc.services.roles import RoleService
 from kvstore.frontends.grpc.services.secrets import SecretService
 from kvstore.frontends.grpc.services.tokens import TokenService
 from kvstore.frontends.grpc.services.watch import WatchService
@@ -108,6 +109,7 @@ def build_api(
         AuthService(
             member, interceptors, PasswordLogin(member, interceptors.authenticator, config), members
         ),
+        RoleService(member, interceptors, members),
         TokenService(member, interceptors),
         secrets,
         LockService(member, interceptors),

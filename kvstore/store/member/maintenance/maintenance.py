@@ -36,6 +36,7 @@ from kvstore.store.member.maintenance.corruption_checker import CorruptionChecke
 from kvstore.store.member.maintenance.feature_negotiator import FeatureNegotiator
 from kvstore.store.member.maintenance.history_hashes import HistoryHashes
 from kvstore.store.member.maintenance.space_manager import SpaceManager
+from kvstore.store.member.maintenance.team_upkeep import TeamUpkeep
 from kvstore.store.member.membership.join_checker import JoinChecker
 from kvstore.store.member.membership.propagation import MembershipPropagation
 from kvstore.store.member.membership.protection import PortProtection
@@ -149,6 +150,7 @@ class Maintenance:
         supervisor.start("repair", self._report_repair)
         supervisor.start("learner relay", self.relay.run)
         supervisor.start("features", self._decide_features)
+        supervisor.start("teams", TeamUpkeep(self._member, self.features).run)
         if config.lease_checkpoints:
             needed = self._runtime.core.checkpointer.needs_feature
             supervisor.start("lease checkpoints", partial(self.features.enable_checkpoints, needed))

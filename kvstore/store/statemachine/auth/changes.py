@@ -17,8 +17,9 @@ import msgpack
 from kvstore import errors
 from kvstore.errors import EtcdError, detach
 from kvstore.pb import rpc_pb2
+from kvstore.store.statemachine.auth import token_changes
 from kvstore.store.statemachine.auth.acl import AclRecord
-from kvstore.store.statemachine.auth.state import ROOT, AuthState, Permission, Role, Token, User
+from kvstore.store.statemachine.auth.state import ROOT, AuthState, Permission, Role, User
 from kvstore.store.statemachine.command import CommandError
 
 
@@ -45,6 +46,29 @@ class AuthChange(IntEnum):
     PROTECT = 15
     """Payload (msgpack): a ZooKeeper prefix to add, or b"", and a key for the secrets of checks,
     which is used unless there is one. Requires the feature `PRIVATE_DATA`."""
+    ROLE_GRANT_NAMESPACE = 16
+    """Payload (msgpack): the role, the namespace, and whether it is writable."""
+    ROLE_REVOKE_NAMESPACE = 17
+    """Payload (msgpack): the role and the namespace."""
+    TOKEN_CREATE_EXPIRING = 18
+    """Payload (msgpack): that of TOKEN_CREATE, followed by the TTL and the time of expiry."""
+    TOKEN_ROTATE = 19
+    """Payload (msgpack): the token's name, the old and the new SHA-256, the time, and the grace
+    period in seconds."""
+    TOKENS_EXPIRE = 20
+    """Payload (msgpack): the time."""
+
+
+TEAM_CHANGES: Final = frozenset(
+    (
+        AuthChange.ROLE_GRANT_NAMESPACE,
+        AuthChange.ROLE_REVOKE_NAMESPACE,
+        AuthChange.TOKEN_CREATE_EXPIRING,
+        AuthChange.TOKEN_ROTATE,
+        AuthChange.TOKENS_EXPIRE,
+    )
+)
+"""The changes that require the feature `TEAMS`."""
 
 
 def change_payload(change: AuthChange, request: bytes) -> bytes:
@@ -235,30 +259,35 @@ def _role_revoke_permission(auth: AuthState, request: Any) -> AuthState:
     return _with_role(auth, role._replace(permissions=others))
 
 
-# Tokens
-
-
-def _token_create(auth: AuthState, request: Any) -> AuthState:
+def _role_grant_namespace(auth: AuthState, request: Any) -> AuthState:
     match request:
-        case [str(name), str(owner), bytes(digest)]:
+        case [str(name), str(namespace), bool(writable)]:
             pass
         case _:
-            raise CommandError(
-                f"invalid token, expected a name, a user and a hash: {reprlib.repr(request)}"
-            )
-    _user(auth, owner)
-    if name in auth.tokens:
-        raise errors.TOKEN_EXISTS
-    # Keep the auth revision, because incrementing it would invalidate all JWTs.
-    return auth.changed(tokens={**auth.tokens, name: Token(name, owner, digest)})
+            raise CommandError(f"invalid grant of a namespace: {reprlib.repr(request)}")
+    if not name:
+        raise errors.ROLE_EMPTY
+    if name == ROOT:
+        raise errors.INVALID_AUTH_MANAGEMENT
+    role = auth.roles.get(name, Role(name))
+    grants = {**dict(role.namespaces), namespace: writable}
+    return _with_role(auth, role._replace(namespaces=tuple(sorted(grants.items()))))
 
 
-def _token_revoke(auth: AuthState, name: Any) -> AuthState:
-    if type(name) is not str:
-        raise CommandError(f"invalid token revocation, expected a name: {reprlib.repr(name)}")
-    if name not in auth.tokens:
-        raise errors.TOKEN_NOT_FOUND
-    return auth.changed(tokens=_without(auth.tokens, name))
+def _role_revoke_namespace(auth: AuthState, request: Any) -> AuthState:
+    match request:
+        case [str(name), str(namespace)]:
+            pass
+        case _:
+            raise CommandError(f"invalid revocation of a namespace: {reprlib.repr(request)}")
+    role = _role(auth, name)
+    others = tuple(each for each in role.namespaces if each[0] != namespace)
+    if others == role.namespaces:
+        raise errors.NAMESPACE_NOT_GRANTED
+    return _with_role(auth, role._replace(namespaces=others))
+
+
+# Consul's ACLs and protected data
 
 
 def _acl_change(auth: AuthState, changes: Any) -> AuthState:
@@ -306,8 +335,13 @@ _HANDLERS: Final[Mapping[AuthChange, tuple[Any, Callable[[AuthState, Any], AuthS
         rpc_pb2.AuthRoleRevokePermissionRequest,
         _role_revoke_permission,
     ),
-    AuthChange.TOKEN_CREATE: (None, _token_create),
-    AuthChange.TOKEN_REVOKE: (None, _token_revoke),
+    AuthChange.ROLE_GRANT_NAMESPACE: (None, _role_grant_namespace),
+    AuthChange.ROLE_REVOKE_NAMESPACE: (None, _role_revoke_namespace),
+    AuthChange.TOKEN_CREATE: (None, token_changes.create),
+    AuthChange.TOKEN_CREATE_EXPIRING: (None, token_changes.create_expiring),
+    AuthChange.TOKEN_REVOKE: (None, token_changes.revoke),
+    AuthChange.TOKEN_ROTATE: (None, token_changes.rotate),
+    AuthChange.TOKENS_EXPIRE: (None, token_changes.expire),
     AuthChange.ACL: (None, _acl_change),
     AuthChange.PROTECT: (None, _protect),
 }

@@ -85,13 +85,13 @@ def may_change(permissions: UserPermissions, txn: ReadTxn, item: BatchItem) -> b
 def check_lease_writing(permissions: UserPermissions, txn: ReadTxn, number: int) -> None:
     """Requires write access to all keys of a lease, as needed to revoke or renew it."""
     if not _covers_lease(permissions.writable, txn, number):
-        raise permissions.error
+        raise permissions.lease_denial(number, writes=True)
 
 
 def check_lease_reading(permissions: UserPermissions, txn: ReadTxn, number: int) -> None:
     """Requires read access to all keys of a lease, as needed to list them."""
     if not _covers_lease(permissions.readable, txn, number):
-        raise permissions.error
+        raise permissions.lease_denial(number, writes=False)
 
 
 def _covers_lease(ranges: KeyRanges, txn: ReadTxn, number: int) -> bool:

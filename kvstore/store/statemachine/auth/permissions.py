@@ -22,6 +22,13 @@ from kvstore.errors import (
     EtcdError,
 )
 from kvstore.store.statemachine.auth.acl import RuleSet
+from kvstore.store.statemachine.auth.denials import (
+    Grantee,
+    denied_administration,
+    denied_lease,
+    denied_range,
+)
+from kvstore.store.statemachine.namespaces import MESH_ROOT, end_of, locate
 
 OPEN: Final = b"\x00"
 """The range end of an open-ended range."""
@@ -30,12 +37,20 @@ _NO_END: Final = b""
 
 
 class KeyRanges:
-    """A set of keys, stored as sorted, disjoint ranges."""
+    """A set of keys: sorted, disjoint ranges, and the mesh resources of some namespaces."""
 
-    __slots__ = ("_ends", "_starts")
+    __slots__ = ("_ends", "_excluded_kinds", "_starts", "mesh_namespaces")
 
-    def __init__(self, spans: Iterable[tuple[bytes, bytes]] = ()) -> None:
-        """Builds the set from (key, range end) pairs."""
+    def __init__(
+        self,
+        spans: Iterable[tuple[bytes, bytes]] = (),
+        mesh_namespaces: frozenset[bytes] = frozenset(),
+        excluded_kinds: frozenset[bytes] = frozenset(),
+    ) -> None:
+        """Builds the set from (key, range end) pairs. It also has the resources of every kind in
+        `mesh_namespaces`, except the `excluded_kinds`."""
+        self.mesh_namespaces = mesh_namespaces
+        self._excluded_kinds = excluded_kinds
         self._starts: list[bytes] = []
         self._ends: list[bytes] = []
         for start, end in sorted((key, _end(key, range_end)) for key, range_end in spans):
@@ -58,13 +73,22 @@ class KeyRanges:
     def range_end_at(self, key: bytes) -> bytes | None:
         """Returns the end of the range that contains `key`: b"" if open-ended, None if absent."""
         position = bisect_right(self._starts, key) - 1
-        if position < 0:
-            return None
-        end = self._ends[position]
-        return end if end == _NO_END or key < end else None
+        end = self._ends[position] if position >= 0 else None
+        if end is not None and end != _NO_END and key >= end:
+            end = None
+        if not (self.mesh_namespaces and key.startswith(MESH_ROOT)) or end == _NO_END:
+            return end
+        root, namespace = locate(key)
+        kind = root[len(MESH_ROOT) :].removesuffix(b"/")
+        if namespace not in self.mesh_namespaces or kind in self._excluded_kinds:
+            return end
+        return max(end or b"", end_of(root + namespace + b"/"))
 
     def within(self, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes | None]]:
-        """Returns the intersection of the set with [start, stop). An end of None is unbounded."""
+        """Returns the intersection of the ranges with [start, stop). An end of None is unbounded.
+
+        The resources of `mesh_namespaces` are omitted, because their kinds cannot be listed.
+        """
         found: list[tuple[bytes, bytes | None]] = []
         for first, end in zip(self._starts, self._ends, strict=True):
             if (stop is not None and first >= stop) or (end != _NO_END and end <= start):
@@ -103,6 +127,7 @@ class UserPermissions:
         "error",
         "readable",
         "rules",
+        "user",
         "valid",
         "writable",
     )
@@ -118,6 +143,7 @@ class UserPermissions:
         valid: bool = True,
         rules: RuleSet | None = None,
         in_tree: UserPermissions | None = None,
+        user: Grantee | None = None,
     ) -> None:
         """Creates a permission set.
 
@@ -129,7 +155,7 @@ class UserPermissions:
         self.writable = writable
         """The writable keys."""
         self.error = error
-        """The error that `read` and `write` raise."""
+        """The error that `read` and `write` raise, without its detail."""
         self._admin_error = admin_error
         self.authenticated = authenticated
         """False for an anonymous request."""
@@ -138,6 +164,8 @@ class UserPermissions:
         self.rules = rules
         """The rules of an ACL token, or None for a user."""
         self._in_tree = in_tree
+        self.user = user
+        """The user, or None for an ACL token and for an invalid credential."""
 
     @property
     def in_tree(self) -> UserPermissions:
@@ -148,17 +176,33 @@ class UserPermissions:
     def read(self, key: bytes, range_end: bytes = b"") -> None:
         """Raises unless the range is readable."""
         if not self.readable.covers(key, range_end):
-            raise self.error
+            raise self._range_denial(key, range_end, False)
 
     def write(self, key: bytes, range_end: bytes = b"") -> None:
         """Raises unless the range is writable."""
         if not self.writable.covers(key, range_end):
-            raise self.error
+            raise self._range_denial(key, range_end, True)
+
+    def _range_denial(self, key: bytes, range_end: bytes, writes: bool) -> EtcdError:
+        if self.user is None:
+            return self.error
+        has_opposite = (self.readable if writes else self.writable).covers(key, range_end)
+        return denied_range(self.user, key, range_end, writes=writes, has_opposite=has_opposite)
+
+    def lease_denial(self, lease_id: int, *, writes: bool) -> EtcdError:
+        """Returns the error for a lease with a key outside these permissions."""
+        return self.error if self.user is None else denied_lease(self.user, lease_id, writes=writes)
+
+    def admin_denial(self) -> EtcdError:
+        """Returns the error for an administrative request."""
+        if self.user is None:
+            return self._admin_error or self.error
+        return denied_administration(self.user)
 
     def require_admin(self) -> None:
         """Raises unless administrative requests are allowed."""
         if self._admin_error is not None:
-            raise self._admin_error
+            raise self.admin_denial()
 
     def require_authenticated(self) -> None:
         """Raises if the request is anonymous."""

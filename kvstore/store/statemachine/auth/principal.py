@@ -28,7 +28,7 @@ class AuthMethod(IntEnum):
     SIGNED = 3
     """A JWT issued at auth revision `at`. Grants key access until any user or role changes."""
     TOKEN = 4
-    """The long-lived token whose `mark` is `at`. Valid until it is revoked."""
+    """The long-lived token whose secret has the fingerprint `at`. Valid until it is deleted."""
     ACL = 5
     """The ACL token with the key `user` that was created at `at` (see `acl`)."""
 

@@ -24,6 +24,7 @@ _TOKEN: Final = b"auth/token/"
 _ACL: Final = b"auth/acl/"
 _ACL_REVISION: Final = b"auth/acl-revision"
 _PROTECTION: Final = b"auth/protection"
+_FIELDS_BEFORE_TEAMS: Final[dict[type, int]] = {Role: 2, Token: 3}
 
 
 def load_auth(txn: ReadTxn) -> AuthState:
@@ -45,9 +46,10 @@ def load_auth(txn: ReadTxn) -> AuthState:
             password, user_roles, *rest = fields
             users[name] = User(name, password, tuple(user_roles), *rest)
         elif key.startswith(_ROLE):
-            roles[name] = Role(name, tuple(Permission(*each) for each in fields[0]))
+            _, permissions, *rest = msgpack.unpackb(stored, use_list=False)
+            roles[name] = Role(name, tuple(Permission(*each) for each in permissions), *rest)
         elif key.startswith(_TOKEN):
-            tokens[name] = Token(name, *fields)
+            tokens[name] = Token(*msgpack.unpackb(stored, use_list=False))
         elif key.startswith(_ACL):
             acl_records.append(AclRecord(*msgpack.unpackb(stored, use_list=False)))
         elif key == _ACL_REVISION:
@@ -93,7 +95,14 @@ def _save(txn: WriteTxn, kind: bytes, before: Mapping[str, Any], after: Mapping[
         txn.delete(META, _key(kind, name))
     for name, value in after.items():
         if before.get(name) != value:
-            txn.put(META, _key(kind, name), msgpack.packb(value))
+            txn.put(META, _key(kind, name), _pack(value))
+
+
+def _pack(value: tuple[object, ...]) -> bytes:
+    """Omits the fields of the feature `TEAMS` if they are unused, as older members do."""
+    count = _FIELDS_BEFORE_TEAMS.get(type(value), len(value))
+    packed: bytes = msgpack.packb(value if any(value[count:]) else value[:count])
+    return packed
 
 
 def _key(kind: bytes, name: str) -> bytes:

@@ -9,7 +9,9 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.base.bounded_cache import BoundedCache
 from kvstore.errors import INVALID_AUTH_TOKEN, EtcdError
+from kvstore.store.statemachine import namespaces
 from kvstore.store.statemachine.auth.acl import ANONYMOUS_ALIAS, NO_ACLS, AclTable
+from kvstore.store.statemachine.auth.denials import TREE_KEYS, Grantee
 from kvstore.store.statemachine.auth.permissions import (
     ANONYMOUS,
     NAMELESS,
@@ -23,8 +25,6 @@ from kvstore.store.statemachine.auth.principal import AuthMethod, Principal, unp
 
 ROOT: Final = "root"
 """The name of the required administrator user, and of the role with full access."""
-TREE_KEYS: Final = "zookeeper-keys"
-"""The only other role whose permissions reach ZooKeeper's tree through other APIs."""
 
 READ: Final = 0
 WRITE: Final = 1
@@ -50,6 +50,31 @@ class Role(NamedTuple):
 
     name: str
     permissions: tuple[Permission, ...] = ()
+    namespaces: tuple[tuple[str, bool], ...] = ()
+    """The sorted namespaces that it may read, each with whether it may write too."""
+
+
+def key_permissions(role: Role) -> list[Permission]:
+    """Returns a role's permissions with those of its namespaces, except for mesh resources."""
+    permissions = list(role.permissions)
+    for namespace, writable in role.namespaces:
+        name, kind = namespace.encode(), READ_WRITE if writable else READ
+        permissions.append(Permission(namespaces.DECLARATIONS_ROOT + name, b"", READ))
+        permissions += [
+            Permission(prefix, namespaces.end_of(prefix), kind)
+            for prefix in namespaces.prefixes_of(name)
+        ]
+    return permissions
+
+
+def listed_permissions(role: Role) -> list[Permission]:
+    """Like `key_permissions`, for display: an asterisk stands for every kind of mesh resource."""
+    permissions = key_permissions(role)
+    for namespace, writable in role.namespaces:
+        prefix = namespaces.MESH_ROOT + f"*/{namespace}/".encode()
+        kind = READ_WRITE if writable else READ
+        permissions.append(Permission(prefix, namespaces.end_of(prefix), kind))
+    return sorted(permissions)
 
 
 class User(NamedTuple):
@@ -70,17 +95,46 @@ class User(NamedTuple):
 
 
 class Token(NamedTuple):
-    """A long-lived secret that authenticates a user until it is revoked."""
+    """A long-lived secret that authenticates a user until it expires or is revoked."""
 
     name: str
     user: str
     digest: bytes
     """The SHA-256 of the secret."""
+    ttl_s: int = 0
+    """The lifetime of each secret, or 0 if it is unlimited."""
+    expires_ms: int = 0
+    """When the secret expires, in Unix time, or 0 for never."""
+    former: tuple[tuple[bytes, int], ...] = ()
+    """The digest and the expiry of each secret that a rotation has left valid for a while."""
 
     @property
-    def fingerprint(self) -> int:
-        """A fingerprint that distinguishes tokens of the same name without revealing the secret."""
-        return int.from_bytes(self.digest[:8])
+    def secrets(self) -> list[tuple[bytes, int]]:
+        """The digest and the expiry of the current secret and the former ones."""
+        return [(self.digest, self.expires_ms), *self.former]
+
+
+class TokenSecret(NamedTuple):
+    """One secret of a token."""
+
+    token: Token
+    fingerprint: int
+    """Distinguishes it from the other secrets of its user, without revealing it."""
+    expires_ms: int
+
+
+class _TokenSecrets:
+    """An index of the secrets of all tokens."""
+
+    def __init__(self, tokens: Iterable[Token]) -> None:
+        self.by_digest = {
+            digest: TokenSecret(token, int.from_bytes(digest[:8]), expires_ms)
+            for token in tokens
+            for digest, expires_ms in token.secrets
+        }
+        secrets = self.by_digest.values()
+        self.by_holder = {(each.token.user, each.fingerprint): each for each in secrets}
+        self.next_expiry_ms = min([each.expires_ms for each in secrets if each.expires_ms] or [0])
 
 
 _FIELDS: Final = (
@@ -122,8 +176,7 @@ class AuthState:
         self._by_user: dict[str, UserPermissions | None] = {}
         self._by_principal: dict[bytes, UserPermissions | EtcdError | None] = {}
         self._by_token: BoundedCache[object, UserPermissions] = BoundedCache(_CACHE_MAX)
-        self._token_holders: set[tuple[str, int]] | None = None
-        self._tokens_by_digest: dict[bytes, Token] | None = None
+        self._secrets: _TokenSecrets | None = None
 
     def changed(self, **fields: Any) -> AuthState:
         """Returns a copy with some fields replaced."""
@@ -140,11 +193,25 @@ class AuthState:
 
     # Principals and their permissions
 
-    def token_of(self, digest: bytes) -> Token | None:
-        """Returns the token whose secret has this SHA-256, or None."""
-        if self._tokens_by_digest is None:
-            self._tokens_by_digest = {token.digest: token for token in self.tokens.values()}
-        return self._tokens_by_digest.get(digest)
+    def secret_of(self, digest: bytes) -> TokenSecret | None:
+        """Returns the secret with this SHA-256, or None. The caller must check its expiry."""
+        return self._token_secrets().by_digest.get(digest)
+
+    def secret_used_by(self, principal: Principal) -> TokenSecret | None:
+        """Returns the secret of a principal's long-lived token, or None if it has none."""
+        if principal.method is not AuthMethod.TOKEN:
+            return None
+        return self._token_secrets().by_holder.get((principal.user, principal.at))
+
+    @property
+    def next_token_expiry_ms(self) -> int:
+        """When the first secret expires, in Unix time, or 0 if none does."""
+        return self._token_secrets().next_expiry_ms
+
+    def _token_secrets(self) -> _TokenSecrets:
+        if self._secrets is None:
+            self._secrets = _TokenSecrets(self.tokens.values())
+        return self._secrets
 
     def is_anonymous(self, principal: Principal | None) -> bool:
         """Returns whether authentication is enabled and a client has sent no credentials."""
@@ -247,9 +314,7 @@ class AuthState:
 
     def _is_revoked(self, principal: Principal) -> bool:
         """Returns whether a principal's long-lived token no longer exists."""
-        if self._token_holders is None:
-            self._token_holders = {(each.user, each.fingerprint) for each in self.tokens.values()}
-        return (principal.user, principal.at) not in self._token_holders
+        return self.secret_used_by(principal) is None
 
     def _user_permissions(self, name: str) -> UserPermissions | None:
         """Returns a user's permissions."""
@@ -257,33 +322,45 @@ class AuthState:
         if user is None:
             return UNKNOWN
         if name not in self._by_user:
-            self._by_user[name] = None if ROOT in user.roles else self._granted(user.roles)
+            self._by_user[name] = None if ROOT in user.roles else self._granted(user)
         return self._by_user[name]
 
-    def _granted(self, roles: tuple[str, ...]) -> UserPermissions:
-        """Returns the permissions of some roles, without the keys of ZooKeeper's tree."""
-        merged, prefixes = self._merged(roles), self.tree_prefixes
+    def _granted(self, user: User) -> UserPermissions:
+        """Returns the permissions of a user's roles, without the keys of ZooKeeper's tree."""
+        readable, writable = self._merged(user.roles)
+        merged = UserPermissions(readable, writable, user=Grantee(user.name, user.roles))
+        prefixes = self.tree_prefixes
         if not prefixes:
             return merged
-        exempt = self._merged([name for name in roles if name == TREE_KEYS])
+        tree_readable, tree_writable = self._merged([TREE_KEYS] if TREE_KEYS in user.roles else [])
         return UserPermissions(
-            KeyRanges(merged.readable.without(prefixes) + exempt.readable.without(())),
-            KeyRanges(merged.writable.without(prefixes) + exempt.writable.without(())),
+            KeyRanges(
+                readable.without(prefixes) + tree_readable.without(()), readable.mesh_namespaces
+            ),
+            KeyRanges(
+                writable.without(prefixes) + tree_writable.without(()),
+                writable.mesh_namespaces,
+                namespaces.ADMIN_KINDS,
+            ),
             in_tree=merged,
+            user=Grantee(user.name, user.roles, prefixes),
         )
 
-    def _merged(self, roles: Iterable[str]) -> UserPermissions:
-        permissions = [
-            permission
-            for name in roles
-            if name in self.roles
-            for permission in self.roles[name].permissions
-        ]
-        readable, writable = (
-            KeyRanges((each.key, each.range_end) for each in permissions if each.kind in kinds)
-            for kinds in ((READ, READ_WRITE), (WRITE, READ_WRITE))
+    def _merged(self, names: Iterable[str]) -> tuple[KeyRanges, KeyRanges]:
+        """Returns the keys that some roles may read, and those that they may write."""
+        roles = [self.roles[name] for name in names if name in self.roles]
+        permissions = [each for role in roles for each in key_permissions(role)]
+        grants = [each for role in roles for each in role.namespaces]
+        readable = KeyRanges(
+            [(each.key, each.range_end) for each in permissions if each.kind in (READ, READ_WRITE)],
+            frozenset([name.encode() for name, _ in grants]),
         )
-        return UserPermissions(readable, writable)
+        writable = KeyRanges(
+            [(it.key, it.range_end) for it in permissions if it.kind in (WRITE, READ_WRITE)],
+            frozenset([name.encode() for name, may_write in grants if may_write]),
+            namespaces.ADMIN_KINDS,
+        )
+        return readable, writable
 
 
 EMPTY: Final = AuthState()

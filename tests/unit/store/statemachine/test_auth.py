@@ -121,9 +121,9 @@ def test_revoked_token_stays_invalid_when_name_is_reused() -> None:
         return apply_change(auth, change_payload(AuthChange.TOKEN_CREATE, packed))
 
     auth = create(with_root(AuthState()), b"one")
-    token = auth.token_of(b"one".ljust(32))
-    assert token is not None
-    holder = Principal(AuthMethod.TOKEN, token.user, token.fingerprint)
+    secret = auth.secret_of(b"one".ljust(32))
+    assert secret is not None
+    holder = Principal(AuthMethod.TOKEN, secret.token.user, secret.fingerprint)
     assert put_result(auth, holder) == "yes"
     auth = apply_change(auth, change_payload(AuthChange.TOKEN_REVOKE, b"\xa1t"))
     assert put_result(auth, holder) == "invalid auth token"
