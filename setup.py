@@ -37,6 +37,7 @@ COMPILED = {
     "kvstore/store/statemachine/compaction": "sweep key_sweep dead_ranges overwritten",
     "kvstore/store/statemachine/reads": "folder_cache key_counts range_cache ranges view",
     "kvstore/store/statemachine/auth": "apply_check checks permissions principal state",
+    "kvstore/store/statemachine/quotas": "enforcement table",
     "kvstore/store/statemachine/consul": "locks records",
     "kvstore/store/statemachine/znodes": "acls commands estimates paths payloads reads records "
     "transaction",
@@ -44,6 +45,7 @@ COMPILED = {
     "kvstore/store/watch": "encoding events hub index response_encoder stream watcher",
     "kvstore/store/member": "results applier loop core peer_rpc callbacks stages worker "
     "log_memory observers",
+    "kvstore/store/member/clients": "user_accounts work_account",
     "kvstore/store/member/indexes": "indexer key_indexer key_source",
     "kvstore/store/member/reads": "metered_read read_rounds read_jobs",
     "kvstore/store/member/replication": "deferred_sender",
@@ -54,7 +56,7 @@ COMPILED = {
     "kvstore/frontends/dns": "responder reverse udp wire",
     "kvstore/frontends/etcd_json": "encoding",
     "kvstore/frontends/grpc": "authentication call encoding interceptors ordered_session "
-    "validation",
+    "user_limits validation",
     "kvstore/frontends/grpc/http2": "*",
     "kvstore/frontends/grpc/services": "kv lease registry_heartbeats registry_messages watch",
     "kvstore/api": "access authenticated_api member registry store",

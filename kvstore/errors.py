@@ -18,6 +18,8 @@ __all__ = (
     "EtcdError",
     "UnparsedRequestError",
     "detach",
+    "is_over_quota",
+    "lacks_space",
     "lookup",
 )
 
@@ -146,6 +148,7 @@ DISK_SPACE_LOW = _error(
 CORRUPT = _error(Code.DATA_LOSS, "etcdserver: corrupt cluster")
 LEASE_NOT_FOUND = _error(Code.NOT_FOUND, "etcdserver: requested lease not found")
 LEASE_EXISTS = _error(Code.FAILED_PRECONDITION, "etcdserver: lease already exists")
+LEASE_HAS_KEYS = _error(Code.FAILED_PRECONDITION, "kvstore: lease has keys")
 LEASE_TTL_TOO_LARGE = _error(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
 WATCH_CANCELED = _error(Code.CANCELLED, "etcdserver: watch canceled")
 TOO_MANY_REQUESTS = _error(Code.UNKNOWN, "etcdserver: too many requests")
@@ -248,6 +251,20 @@ ELECTION_NOT_LEADER = _error(Code.UNKNOWN, "election: not leader")
 ELECTION_NO_LEADER = _error(Code.UNKNOWN, "election: no leader")
 ELECTION_LEADER_FIELD = _error(Code.UNKNOWN, '"leader" field must be provided')
 MUTEX_SESSION_EXPIRED = _error(Code.UNKNOWN, "mutex: session is expired")
+
+
+QUOTA_EXCEEDED = "kvstore: quota exceeded: "
+"""The start of the message for a quota of a prefix, namespace, user or role."""
+
+
+def is_over_quota(error: EtcdError) -> bool:
+    """Returns whether a request exceeds the quota of a prefix, namespace, user or role."""
+    return error.message.startswith(QUOTA_EXCEEDED)
+
+
+def lacks_space(error: EtcdError) -> bool:
+    """Returns whether a request exceeds such a quota, or that of the whole store."""
+    return error == NO_SPACE or is_over_quota(error)
 
 
 _LONG_FORM = " desc = "

@@ -80,6 +80,12 @@ COMMANDS: Mapping[str, CommandEntry] = MappingProxyType(
             "Enable, disable or show the status of authentication.",
             _USERS,
         ),
+        "quota": CommandEntry(
+            _COMMANDS + "quota", "quota", "Limit namespaces, prefixes, users and roles.", _USERS
+        ),
+        "usage": CommandEntry(
+            _COMMANDS + "quota", "usage", "Show what each namespace and user uses.", _USERS
+        ),
         "member": CommandEntry(
             _COMMANDS + "member", "member", "Manage cluster membership.", _CLUSTER
         ),

@@ -141,6 +141,9 @@ _LAYOUTS: dict[str, _Layout] = {
     "hash": _per_endpoint(_HEADER, _fields(Hash="hash")),
     # kvstore's own services return no header.
     "done": lambda it: _HEADER(it) if "header" in it.DESCRIPTOR.fields_by_name else (),
+    "owned_leases": _each(
+        lambda it: it.leases, _fields(ID="ID", Owner="owner", TTL="ttl_s", HasKeys="has_keys")
+    ),
     "token": _fields(Secret="secret"),
     "tokens": _each(lambda it: it.tokens, _fields(Token="name", User="user", Expires="expires_ms")),
     "role": _joined(_HEADER, _each(lambda it: it.perm, _PERMISSION)),

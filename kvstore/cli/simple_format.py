@@ -154,6 +154,13 @@ def _range(key: bytes, end: bytes) -> bytes:
     return b"[%s, <open ended>" % key if end == NUL else b"[%s, %s)" % (key, end)
 
 
+def _owned_leases(response: Any, _printer: Any) -> Lines:
+    yield f"found {len(response.leases)} leases"
+    for each in response.leases:
+        keys = "has keys" if each.has_keys else "unused"
+        yield f"{each.ID:016x}, {each.owner or '(none)'}, TTL({each.ttl_s}s), {keys}"
+
+
 def _revoked_permission(
     _answer: Any, _printer: _Style, *, name: str, key: bytes, range_end: bytes
 ) -> Lines:
@@ -209,6 +216,7 @@ WRITERS: Mapping[str, Callable[..., Lines]] = MappingProxyType(
         "tokens": lambda response, _printer: (
             ", ".join(filter(None, row)) for row in rows.tokens(response)[1]
         ),
+        "owned_leases": _owned_leases,
         "listing": _joined(rows.listing),
         "snapshot_status": _joined(rows.snapshot_status),
     }

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from kvstore.client import limits as limits
     from kvstore.client import mesh as mesh
     from kvstore.client import operations as operations
+    from kvstore.client import quotas as quotas
     from kvstore.client import secrets as secrets
     from kvstore.client import users as users
     from kvstore.client.aio import (
@@ -83,6 +84,7 @@ if TYPE_CHECKING:
         Outcome,
         PermissionDeniedError,
         PreconditionError,
+        QuotaExceededError,
         SnapshotCorruptError,
         StaleSnapshotError,
         TlsError,
@@ -204,6 +206,7 @@ __all__ = (
     "ModRevision",
     "NoLeaderError",
     "NoSpaceError",
+    "QuotaExceededError",
     "NotLeaderError",
     "NotSupportedError",
     "Outcome",

@@ -37,6 +37,7 @@ __all__ = (
     "Outcome",
     "PermissionDeniedError",
     "PreconditionError",
+    "QuotaExceededError",
     "SnapshotCorruptError",
     "StaleSnapshotError",
     "TlsError",
@@ -205,6 +206,10 @@ class NoSpaceError(KvError, code=Code.RESOURCE_EXHAUSTED):
     """
 
 
+class QuotaExceededError(NoSpaceError):
+    """The request exceeds the quota of a prefix, namespace, user or role. The message names it."""
+
+
 class TooManyRequestsError(KvError):
     """The server rejected the request without processing it. Retry at a lower rate."""
 
@@ -327,6 +332,8 @@ def from_status(code: int, message: str, *, write: bool, endpoint: str = "") -> 
         return ConnectError(message, endpoint=endpoint)
     entry = lookup(code, message)
     kind = _BY_ENTRY.get(entry.message) if entry is not None else None
+    if message.startswith(catalogue.QUOTA_EXCEEDED):
+        kind = QuotaExceededError
     if kind is None:
         kind = _BY_CODE.get(status_code, KvError)
     return kind(

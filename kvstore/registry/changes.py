@@ -15,7 +15,8 @@ Concurrent single-key changes are batched into one log entry:
 3. Each change has its own condition and outcome (`kvstore/store/statemachine/batch.py`). If an
    entry is rejected for its size or for lack of space, its changes are retried individually.
 
-A health change that a full store rejects is retried in the reserve (see `health.reserve`).
+A health change that a full store or a quota rejects is retried in the reserve (see
+`health.reserve`).
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ from kvstore.errors import (
     REQUEST_TOO_LARGE,
     EtcdError,
     detach,
+    is_over_quota,
+    lacks_space,
 )
 from kvstore.model.instances import Instance, encode
 from kvstore.model.names import InstanceName, instance_key
@@ -106,8 +109,8 @@ class Writer:
             raise not_written(error) from None
 
     async def submit(self, items: Sequence[BatchItem]) -> tuple[int, list[BatchOutcome]]:
-        """Proposes a batch and returns the revision and each item's outcome. Raises if the whole
-        batch fails."""
+        """Proposes a batch and returns the revision and each item's outcome. Raises if an item
+        fails for another reason than a conflict."""
         for item in items:
             note_key(item.key)
         try:
@@ -117,6 +120,8 @@ class Writer:
             )
         except EtcdError as error:
             raise not_written(error) from None
+        for outcome in response.outcomes:
+            _applied(outcome)
         return response.revision, response.outcomes
 
     async def submit_one(self, item: BatchItem) -> int:
@@ -126,7 +131,7 @@ class Writer:
             revision, outcome = await self.batcher.submit(item)
             return revision if _applied(outcome) else 0
         except EtcdError as error:
-            if error != NO_SPACE or not self._may_use_reserve((item,)):
+            if not lacks_space(error) or not self._may_use_reserve((item,), error):
                 raise
             detach(error)
         try:
@@ -135,8 +140,10 @@ class Writer:
             raise not_written(error) from None
         return response.revision if _applied(response.outcomes[0]) else 0
 
-    def _may_use_reserve(self, items: Sequence[BatchItem]) -> bool:
-        return all(is_health_change(self._catalog, item) for item in items)
+    def _may_use_reserve(self, items: Sequence[BatchItem], error: EtcdError) -> bool:
+        """A quota admits new output of a check too, because the store has room for it."""
+        any_output = is_over_quota(error)
+        return all(is_health_change(self._catalog, item, any_output=any_output) for item in items)
 
     async def submit_detached(self, entry: CatalogEntry, value: bytes) -> int:
         """Like `submit_one` for a put that detaches an instance from its lease.
@@ -260,11 +267,11 @@ class Writer:
             entries.append(entry)
             size += len(items[-1].value)
         if items:
-            revision, outcomes = await self.submit(items)
+            _, outcomes = await self.submit(items)
             for entry, item, outcome in zip(entries, items, outcomes, strict=True):
                 if _applied(outcome):
                     done[entry.name] = CatalogEntry(
-                        entry.name, item.value, revision, entry.lease, entry.created
+                        entry.name, item.value, outcome.revision, entry.lease, entry.created
                     )
                 else:
                     retry.append(entry.name)
@@ -287,13 +294,11 @@ def _applied(outcome: BatchOutcome) -> bool:
             return True
         case BatchFailure.CONFLICT | BatchFailure.LEASE_EXISTS | BatchFailure.LEASE_NOT_FOUND:
             return False
-        case BatchFailure.NO_SPACE:
-            raise NO_SPACE
         case BatchFailure.DENIED:
             raise PERMISSION_DENIED
         case BatchFailure.VOID:
             raise TERM_ENDED
-    raise BATCH_REJECTED
+    raise outcome.space_error() or BATCH_REJECTED
 
 
 _SIZE_ERRORS: Final = (REQUEST_TOO_LARGE, NO_SPACE, DISK_SPACE_LOW)

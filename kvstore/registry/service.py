@@ -17,7 +17,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvstore.errors import NO_SPACE, Code, EtcdError
+from kvstore.errors import Code, EtcdError, lacks_space
 from kvstore.model.checks.addresses import BadAddressError, default_instance_id, split_address
 from kvstore.model.instances import (
     Instance,
@@ -68,6 +68,7 @@ from kvstore.registry.lifecycle import (
 from kvstore.registry.lookups import LookupResult, Summary, read_service, summarize
 from kvstore.registry.ownership import Owner, is_foreign, superseded, token_of, with_token
 from kvstore.registry.selection import HEALTHY, Selection
+from kvstore.registry.usage.reports import UsageReports
 from kvstore.registry.watch.subscribers import AckResult, AckTracker
 from kvstore.registry.watch.watching import WatchManager
 from kvstore.registry.write_path import ConflictError
@@ -87,6 +88,7 @@ class RegistryService:
         self.history = history
         self.watching = WatchManager(member, catalog, history)
         self.subscribers = AckTracker(member, catalog, self.watching)
+        self.usage = UsageReports(member, catalog)
         self._writer = Writer(member, catalog)
         self.batcher = self._writer.batcher
         self.writes = self._writer.path
@@ -242,7 +244,7 @@ class RegistryService:
         try:
             return await self._write_registration(name, requested, entry, caught_up)
         except EtcdError as error:
-            if error != NO_SPACE or before is None or token_of(before) == token_of(requested):
+            if not lacks_space(error) or before is None or token_of(before) == token_of(requested):
                 raise
         # Without the reserve, a restarted process can still adopt an unchanged registration.
         adopted = with_token(requested, token_of(before))

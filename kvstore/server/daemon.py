@@ -28,6 +28,7 @@ from kvstore.base.versions import PROTOCOL_VERSION, build, build_id
 from kvstore.frontends.grpc.services.method_table import GrpcApi, build_api
 from kvstore.registry.metrics import CatalogCollector
 from kvstore.registry.registry import Registry
+from kvstore.registry.usage.metrics import UsageCollector
 from kvstore.security.settings import TlsWrapper
 from kvstore.security.signed_tokens import BadKeyError, signed_tokens
 from kvstore.server import root_password, startup
@@ -291,6 +292,7 @@ class _Server:
         registry.start()
         self._api = api = build_api(self.member, registry.service, config.logins, cipher)
         self._metrics.registry.register(CatalogCollector(registry.catalog))
+        self._metrics.registry.register(UsageCollector(self.member, registry.service.usage))
         parts = ServerParts(
             config, self.member, registry, api, self._metrics, ports, self._tls_acceptor
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from itertools import batched
 
 import click
 
@@ -12,15 +13,20 @@ from kvstore.cli.context import (
     Session,
     parse_int,
     parse_lease,
+    single_argument,
+    takes_arguments,
     takes_one_argument,
     wrap_etcd_errors,
 )
-from kvstore.cli.exits import BAD_CONNECTION, CliError
+from kvstore.cli.exits import BAD_CONNECTION, CliError, bad_args
+from kvstore.cli.go_format import to_json
 from kvstore.cli.options import TextGroup
+from kvstore.cli.printers import emit
 from kvstore.errors import LEASE_NOT_FOUND
 
 _RENEWALS_PER_TTL = 3
 _MIN_INTERVAL_S = 0.5
+_NEEDS_ID = "lease revoke command needs 1 argument"
 
 
 @click.group(cls=TextGroup, examples=("kvstore lease grant 60", "kvstore lease list"))
@@ -40,14 +46,40 @@ def grant(session: Session, /, ttl: int) -> None:
     session.printer.show("grant", response)
 
 
-@lease.command(examples=("kvstore lease revoke 694d5765fc71500b",))
-@takes_one_argument("ID", "lease revoke command needs 1 argument", parse_lease)
+_owner = click.option("--owner", metavar="USER", help="Select the leases that this user granted.")
+_unused = click.option("--unused", is_flag=True, help="Select the leases that have no keys.")
+
+
+@lease.command(
+    examples=("kvstore lease revoke 694d5765fc71500b", "kvstore lease revoke --owner job --unused")
+)
+@_owner
+@_unused
+@takes_arguments("[ID]", _NEEDS_ID, at_most=1)
 @click.pass_obj
-def revoke(session: Session, /, lease_id: int) -> None:
-    """Revoke a lease and delete its keys."""
+def revoke(session: Session, /, *ids: str, owner: str | None, unused: bool) -> None:
+    """Revoke a lease and delete its keys, or all leases that --owner and --unused select."""
+    if owner is not None or unused:
+        if ids:
+            raise bad_args("cannot combine a lease ID with --owner or --unused")
+        _revoke_selected(session, owner, unused)
+        return
+    lease_id = parse_lease(single_argument(ids, _NEEDS_ID))
     with wrap_etcd_errors("failed to revoke lease"):
         response = session.call(client.operations.lease_revoke(lease_id))
     session.printer.show("revoke", response, lease_id=lease_id)
+
+
+def _revoke_selected(session: Session, owner: str | None, unused: bool) -> None:
+    session.reject_formats("fields", "protobuf")
+    leases = session.client.call(client.quotas.leases(owner=owner, only_unused=unused))
+    revoked = 0
+    for ids in batched((each.id for each in leases), client.quotas.REVOCATIONS_MAX, strict=False):
+        revoked += session.client.call(client.quotas.revoke_leases(ids, only_unused=unused))
+    if session.output_format == "json":
+        emit((to_json({"revoked": revoked}),))
+    else:
+        emit((f"revoked {revoked} leases",))
 
 
 @lease.command(
@@ -65,11 +97,27 @@ def timetolive(session: Session, /, lease_id: int, keys: bool) -> None:
     session.printer.show("time_to_live", response, keys=keys)
 
 
-@lease.command("list", examples=("kvstore lease list",))
+@lease.command("list", examples=("kvstore lease list", "kvstore lease list --owner job --unused"))
+@_owner
+@_unused
 @click.pass_obj
-def list_(session: Session, /) -> None:
-    """List all active leases."""
-    session.printer.show("leases", session.call(client.operations.leases()))
+def list_(session: Session, /, owner: str | None, unused: bool) -> None:
+    """List all active leases, or those that --owner and --unused select, with their owners.
+
+    A user that may not read the keys of all leases sees those of the users that share its roles.
+    """
+    if owner is None and not unused:
+        try:
+            session.printer.show("leases", session.call(client.operations.leases()))
+            return
+        except client.PermissionDeniedError as denial:
+            try:
+                response = session.call(client.quotas.leases())
+            except client.NotSupportedError:
+                raise denial from None
+    else:
+        response = session.call(client.quotas.leases(owner=owner, only_unused=unused))
+    session.printer.show("owned_leases", response)
 
 
 @lease.command(

@@ -23,7 +23,7 @@ from kvstore.base.audit_events import (
     set_fields,
 )
 from kvstore.base.extension import declared
-from kvstore.pb import auth_pb2, registry_pb2, rpc_pb2
+from kvstore.pb import auth_pb2, quotas_pb2, registry_pb2, rpc_pb2
 
 
 def _hex(number: int) -> str:
@@ -96,6 +96,21 @@ def _enum(wrapper: Any, number: int) -> str:
 def _grant(request: Any, _response: Any) -> Fields:
     permission = _enum(auth_pb2.Permission.Type, request.perm.permType)
     return {"role": request.name, "permission": permission, **_RANGE(request.perm, None)}
+
+
+def _subject(subject: Any) -> Fields:
+    return {"kind": _enum(quotas_pb2.Subject.Kind, subject.kind).lower(), "name": subject.name}
+
+
+def _quotas(quotas: Any) -> list[Fields]:
+    return [
+        _subject(each.subject) | {field.name: value for field, value in each.limits.ListFields()}
+        for each in quotas
+    ]
+
+
+def _lease_ids(ids: Any) -> list[str]:
+    return [_hex(each) for each in ids]
 
 
 def _alarm(request: Any, _response: Any) -> Fields:
@@ -190,6 +205,17 @@ AUDIT_RULES: Final[dict[str, AuditRule]] = {
         "",
         GrantNamespace=_change("role namespace writable"),
         RevokeNamespace=_change("role namespace"),
+    ),
+    **service_rules(
+        "kvstore.quotas.v1.Quotas",
+        "ListQuotas GetUsage",
+        SetQuotas=change("quotas", quotas=_quotas),
+        RemoveQuota=change("subject", subject=_subject),
+    ),
+    **service_rules(
+        "kvstore.quotas.v1.LeaseOwners",
+        "ListLeases",
+        RevokeLeases=change("leases=IDs only_unused", "revoked", leases=_lease_ids),
     ),
     **service_rules(
         "kvstore.secrets.v1.Secrets",

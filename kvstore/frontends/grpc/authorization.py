@@ -64,6 +64,10 @@ RULES: Final[dict[str, AccessRule]] = {
     ),
     **_service_rules("kvstore.auth.v1.Tokens", checked="Create Rotate Revoke List"),
     **_service_rules("kvstore.auth.v1.Roles", admin="GrantNamespace RevokeNamespace"),
+    **_service_rules(
+        "kvstore.quotas.v1.Quotas", admin="SetQuotas RemoveQuota", checked="ListQuotas GetUsage"
+    ),
+    **_service_rules("kvstore.quotas.v1.LeaseOwners", checked="ListLeases RevokeLeases"),
     **_service_rules("kvstore.secrets.v1.Secrets", checked="Put Get List Reseal"),
     **_service_rules("v3lockpb.Lock", recipe="Lock Unlock"),
     **_service_rules("v3electionpb.Election", recipe="Campaign Proclaim Leader Observe Resign"),

@@ -123,6 +123,11 @@ class Call(ABC):
         return False
 
     @property
+    def is_counted(self) -> bool:
+        """Whether the call is a part of a request that has been counted for its user already."""
+        return False
+
+    @property
     def certificate_user(self) -> str | None:
         """The user name in the client certificate (possibly empty), or None if certificate
         authentication is not in use."""

@@ -1,10 +1,11 @@
-"""Helpers for calls that must wait: for authentication before the handler runs, or for an alarm
-before they fail."""
+"""Helpers for calls that must wait: for authentication or a rate limit before the handler runs, or
+for an alarm before they fail."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AsyncExitStack
 from functools import partial
 from typing import Final
 
@@ -20,6 +21,7 @@ from kvstore.errors import (
 )
 from kvstore.frontends.grpc.authorization import AccessRule
 from kvstore.frontends.grpc.call import Call, StreamHandler, UnaryHandler, UnaryResult
+from kvstore.store.member.clients.user_accounts import UserAccounts
 from kvstore.store.member.member import Member
 
 
@@ -78,6 +80,10 @@ class _ProxyCall(AwaitableCall):
     def congested(self) -> bool:
         return self._call.congested
 
+    @property
+    def is_counted(self) -> bool:
+        return self._call.is_counted
+
 
 async def await_handler(handler: UnaryHandler, call: Call) -> bytes:
     """Runs `handler` for `call` and returns the response, however the handler delivers it."""
@@ -134,6 +140,25 @@ async def authorized_stream(
                 await messages.aclose()
     except EtcdError as error:
         raise client_error(rule, error) from None
+
+
+async def counted_stream(
+    accounts: UserAccounts, call: Call, start: Callable[[], AsyncIterator[bytes]], is_watch: bool
+) -> AsyncIterator[bytes]:
+    """Waits for the caller's rate limit, then yields the messages of the stream."""
+    if not call.is_counted:
+        await accounts.of(call.principal).admit()
+    async with AsyncExitStack() as cleanup:
+        if is_watch:
+            account = accounts.of(call.principal)
+            account.add_watch()
+            cleanup.callback(account.remove_watch)
+        messages = start()
+        if isinstance(messages, AsyncGenerator):
+            cleanup.push_async_callback(messages.aclose)
+        async for message in messages:
+            yield message
+            del message  # It may be large, and the stream may stay open for long.
 
 
 _AUTH_ERRORS: Final = (INVALID_AUTH_TOKEN, PERMISSION_DENIED, USER_EMPTY, AUTH_OLD_REVISION)

@@ -11,6 +11,7 @@
 5. When authentication is enabled, the caller is identified (`authenticator`) and must satisfy the
    method's rule (`rules`). Key-level permissions are checked by the operation itself, against the
    state in which it executes.
+6. The call is counted for its user, and waits if it exceeds a rate limit (`user_limits`).
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ from kvstore.frontends.grpc.call import (
 )
 from kvstore.frontends.grpc.delayed_calls import authorized_stream, await_handler, client_error
 from kvstore.frontends.grpc.leadership import LeaderMonitor, until_lost
+from kvstore.frontends.grpc.user_limits import limited_handler, limited_stream
 from kvstore.security.settings import LoginConfig
 from kvstore.store.member.member import Member
 from kvstore.store.member.users import Principal
@@ -116,14 +118,15 @@ class Interceptors:
         member = self._member
         rule = RULES[path]
         always = rule in _ALWAYS_AUTHORIZED
+        limited = limited_handler(member.accounts, member.work, path, handler)
 
         def intercepted(call: Call) -> UnaryResult:
             if not learner and is_restricted_learner(member):
                 raise NOT_SUPPORTED_FOR_LEARNER
             self.admit("unary", call.metadata)
             if self._needs_identity() or always:
-                return self._authenticated(rule, handler, call)
-            return handler(call)
+                return self._authenticated(rule, limited, call)
+            return limited(call)
 
         table.unary(path, intercepted)
 
@@ -217,6 +220,7 @@ class Interceptors:
     ) -> None:
         """Registers a server-streaming method with the interceptors."""
         member, rule = self._member, RULES[path]
+        handler = limited_stream(member.accounts, path, handler)
 
         def intercepted(call: Call) -> AsyncIterator[bytes]:
             if not learner:

@@ -121,9 +121,9 @@ class AsyncKV:
         response: M,
         abandoned: Callable[[M], None] | None = None,
     ) -> M:
-        payload = serialize(request)
+        payload, call = serialize(request), self._call
         return await self._request(
-            lambda done: self._member.write(kind, payload, done, self._call.principal),
+            lambda done: self._member.write(kind, payload, done, call.principal, peer=call.peer),
             response,
             abandoned,
         )

@@ -1,7 +1,8 @@
 """The health reserve: space beyond the quota in which instance health can still change.
 
 A full store rejects puts, but clients must still learn that an instance is down or draining. Such
-a change is proposed as a RESERVE_BATCH entry, which members apply despite the NOSPACE alarm.
+a change is proposed as a RESERVE_BATCH entry, which members apply despite the NOSPACE alarm and the
+quotas of namespaces and users.
 
 1. The proposing member decides what qualifies and whether the reserve has space. Applying the entry
    depends on neither, so all members reach the same state whatever their file sizes and quotas.
@@ -60,26 +61,29 @@ async def submit_health(
     *,
     if_term: int = 0,
     principal: Principal | None = MEMBER,
-    qualifies: Callable[[], bool] = lambda: True,
+    qualifies: Callable[[EtcdError], bool] = lambda _error: True,
 ) -> BatchResult:
-    """Like `kv.write_batch_async`, but uses the reserve if the store is full and `qualifies`.
+    """Like `kv.write_batch_async`, but uses the reserve if space is lacking and `qualifies`.
 
-    The items must be all puts or all deletes, because a rejected batch is retried as a whole.
+    The items may then have different revisions, which their outcomes give.
     """
     try:
         response = await member.kv.write_batch_async(items, if_term=if_term, principal=principal)
-        if not lacked_space(response) or not qualifies():
+        shortage = next(filter(None, (each.space_error() for each in response.outcomes)), None)
+        if shortage is None or not qualifies(shortage):
             return response
     except EtcdError as error:
-        if error != NO_SPACE or not qualifies():
+        if error != NO_SPACE or not qualifies(error):
             raise
         detach(error)
-    return await use_reserve(member, items, if_term=if_term, principal=principal)
-
-
-def lacked_space(response: BatchResult) -> bool:
-    """Returns whether the NOSPACE alarm rejected the puts of a batch."""
-    return any(outcome.failure is BatchFailure.NO_SPACE for outcome in response.outcomes)
+        return await use_reserve(member, items, if_term=if_term, principal=principal)
+    outcomes = list(response.outcomes)
+    rejected = [at for at, outcome in enumerate(outcomes) if outcome.space_error()]
+    retried = [items[at] for at in rejected]
+    second = await use_reserve(member, retried, if_term=if_term, principal=principal)
+    for at, outcome in zip(rejected, second.outcomes, strict=True):
+        outcomes[at] = outcome
+    return BatchResult(second.revision, outcomes)
 
 
 async def use_reserve(
@@ -129,9 +133,9 @@ async def put_in_reserve(
     return response.revision if failure is BatchFailure.NONE else 0
 
 
-def is_health_change(catalog: Catalog, item: BatchItem) -> bool:
+def is_health_change(catalog: Catalog, item: BatchItem, *, any_output: bool = False) -> bool:
     """Returns whether a client's put changes only an instance's health or owner, or ends
-    self-preservation."""
+    self-preservation. Without `any_output`, a new text is not enough: a status must change."""
     new_lease = item.action == BatchAction.PUT_NEW_LEASE
     if not (new_lease or item.action == BatchAction.PUT_KEEP) or item.expected_mod <= 0:
         return False
@@ -157,7 +161,7 @@ def is_health_change(catalog: Catalog, item: BatchItem) -> bool:
         changed = token_of(after) not in ("", token_of(before))
         after = with_token(after, token_of(before))._replace(lease=before.lease)
     else:
-        changed = _health(before) != _health(after)
+        changed = any_output or _health(before) != _health(after)
     return (
         changed
         and len(item.value) <= len(entry.value) + GROWTH_BYTES_MAX

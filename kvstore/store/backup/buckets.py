@@ -37,6 +37,9 @@ AUTH_REVISION: Final = b"authRevision"
 ENDED_LEASES: Final = b"ended_leases"
 """In the KVSTORE bucket: the IDs of the leases that a restore has ended."""
 
+LEASE_OWNERS: Final = b"lease_owners"
+"""In the KVSTORE bucket: the IDs of the leases of each owner, in msgpack."""
+
 NUMBER: Final = struct.Struct(">Q")
 
 _MAIN_BYTES: Final = 8

@@ -45,7 +45,7 @@ def exported_buckets(txn: ReadTxn, time_marks: bytes = b"") -> list[Bucket]:
         in_memory(buckets.LEASE, _leases(txn)),
         *_auth(state.auth),
         *(in_memory(name, ()) for name in buckets.EMPTY),
-        in_memory(buckets.KVSTORE, sorted([*load_carried(txn), *_ended_leases(txn)])),
+        in_memory(buckets.KVSTORE, sorted([*load_carried(txn), *_lease_details(txn)])),
         in_memory(buckets.KVSTORE_JOURNAL, list(_journal(txn))),
         *([in_memory(buckets.KVSTORE_MARKS, [(b"marks", time_marks)])] if time_marks else []),
     ]
@@ -79,9 +79,17 @@ def _conf_state(voters: Sequence[int], learners: Sequence[int]) -> bytes:
     return json.dumps({k: v for k, v in fields.items() if v} | {"auto_leave": False}).encode()
 
 
-def _ended_leases(txn: ReadTxn) -> list[Record]:
-    ids = b"".join(lease_id(lease.id) for lease in load_leases(txn) if lease.ended)
-    return [(buckets.ENDED_LEASES, ids)] if ids else []
+def _lease_details(txn: ReadTxn) -> Iterator[Record]:
+    """Yields what etcd does not store about leases."""
+    leases = load_leases(txn)
+    if ended := b"".join(lease_id(lease.id) for lease in leases if lease.ended):
+        yield buckets.ENDED_LEASES, ended
+    by_owner: dict[str, list[int]] = {}
+    for lease in leases:
+        if lease.owner:
+            by_owner.setdefault(lease.owner, []).append(lease.id)
+    if by_owner:
+        yield buckets.LEASE_OWNERS, msgpack.packb(by_owner)
 
 
 def _leases(txn: ReadTxn) -> list[Record]:

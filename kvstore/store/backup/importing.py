@@ -140,13 +140,17 @@ def _next_batch(records: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes,
 
 def _import_leases(file: BoltFile, txn: WriteTxn) -> set[int]:
     numbers = set()
-    ids = dict(file.records(buckets.KVSTORE)).get(buckets.ENDED_LEASES, b"")
+    details = dict(file.records(buckets.KVSTORE))
+    by_owner = dict(msgpack.unpackb(details.get(buckets.LEASE_OWNERS, b"\x80")))
+    owners = {number: str(owner) for owner, owned in by_owner.items() for number in owned}
+    ids = details.get(buckets.ENDED_LEASES, b"")
     size = buckets.NUMBER.size
     ended = {ids[start : start + size] for start in range(0, len(ids), size)}
     for _, value in file.records(buckets.LEASE):
         lease = etcd_files_pb2.Lease.FromString(value)
         # Drop its checkpoint: the lease may have been renewed after the backup.
-        put_lease(txn, Lease(lease.ID, lease.TTL, ended=lease_id(lease.ID) in ended))
+        has_ended = lease_id(lease.ID) in ended
+        put_lease(txn, Lease(lease.ID, lease.TTL, ended=has_ended, owner=owners.get(lease.ID, "")))
         numbers.add(lease.ID)
     return numbers
 

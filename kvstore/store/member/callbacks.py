@@ -43,5 +43,5 @@ async def awaited[T](
         raise
     if failure is not None:
         # Copy the error, so that the shared instance does not accumulate tracebacks.
-        raise EtcdError(failure.code, failure.message, outcome_known=failure.outcome_known)
+        raise failure.copy()
     return cast("T", result)

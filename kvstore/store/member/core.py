@@ -233,6 +233,10 @@ class MemberCore:
             or (self.proposals.queued > 0 and self._may_propose())
         )
 
+    def current_machine(self) -> StateMachine:
+        """Returns `machine`, for components that outlive its replacement by a snapshot."""
+        return self.applier.machine
+
     def write(
         self,
         kind: int,

@@ -19,6 +19,7 @@ from kvstore.base.result_meter import has_task_reservation
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.pb import rpc_pb2
 from kvstore.store.member.callbacks import Done, awaited, converted
+from kvstore.store.member.clients.work_account import REQUEST_WORK_BYTES, Turn, WorkAccount
 from kvstore.store.member.indexes.indexer import Indexers, do_nothing
 from kvstore.store.member.indexes.key_change import KeyChange, decode_change
 from kvstore.store.member.indexes.key_indexer import KeyIndexer
@@ -57,7 +58,9 @@ class KeyValues:
         runtime: MemberRuntime,
         users: Users,
         over_quota: Callable[[int], bool],
+        work: WorkAccount,
     ) -> None:
+        self._work = work
         self._member, self._users, self._over_quota = member, users, over_quota
         self._core, self._loop, self._disk = runtime.core, runtime.loop, runtime.disk_monitor
         self._timeout_s = runtime.timing.request_s
@@ -168,6 +171,14 @@ class KeyValues:
         read = Read(start, done, caller, short)
         if not linearizable and caller is not None and self._member.machine.auth.enabled:
             read = Read(start, partial(self._retry_denied, read), caller, short)
+        if read.queue_key:
+            lane = self._work.client(read.queue_key).reads
+            if short:
+                turn = Turn(lane, REQUEST_WORK_BYTES, read.done)
+                read.done = turn.finish
+                if not lane.try_start(turn):
+                    lane.wait(turn, partial(self._queue_read, read, linearizable), 0)
+                    return
         self._queue_read(read, linearizable)
 
     def _queue_read(self, read: Read, linearizable: bool) -> None:

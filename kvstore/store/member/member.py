@@ -12,12 +12,16 @@ from kvstore.base.metrics import Metrics
 from kvstore.base.supervisor import Supervisor
 from kvstore.base.tasks import shielded
 from kvstore.store.member.callbacks import Done, awaited
+from kvstore.store.member.clients.other_members import ClientsElsewhere
+from kvstore.store.member.clients.user_accounts import UserAccounts
+from kvstore.store.member.clients.work_account import WorkAccount
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.errors import ConfigurationError, StopKind, StopReason
 from kvstore.store.member.host import Host, OsHost
 from kvstore.store.member.key_values import KeyValues
 from kvstore.store.member.leases.calls import LeaseCalls
 from kvstore.store.member.leases.pending_renewals import PendingRenewals
+from kvstore.store.member.limits import BACKLOG_TIMEOUT_FRACTION
 from kvstore.store.member.maintenance.maintenance import Maintenance
 from kvstore.store.member.membership.membership import Membership
 from kvstore.store.member.membership.protection import PortProtection
@@ -33,16 +37,28 @@ from kvstore.store.member.writes.admission import WriteAdmission
 from kvstore.store.statemachine import ApplyResult, Principal, StateMachine
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.estimates import DIRECT_VALUES, Estimate, estimate_put
-from kvstore.store.statemachine.leases import with_final_ttl
+from kvstore.store.statemachine.features import TEAMS
+from kvstore.store.statemachine.leases import revocation_payload, with_final_ttl
 from kvstore.store.statemachine.wire import simple_puts
 
-__all__ = ("DIRECT_VALUES", "CommandKind", "Estimate", "Member", "estimate_put", "simple_puts")
+__all__ = (
+    "DIRECT_VALUES",
+    "TEAMS",
+    "CommandKind",
+    "Estimate",
+    "Member",
+    "estimate_put",
+    "revocation_payload",
+    "simple_puts",
+)
 
 
 class Member:
     """A cluster member. It can be started only once, and `start` creates its parts:
 
         kv           reads, batches, watches and subscriptions
+        work         the clients' work in flight, which they share fairly
+        accounts     the requests and watches of each user, and their quotas
         admission    the reservations of expensive writes
         leases       lease IDs, keep-alives and TTLs
         renewals     renewals that need a permission check, or wait on this member
@@ -123,15 +139,25 @@ class Member:
             self.restored,
             protection,
         )
-        self.admission: WriteAdmission = WriteAdmission(
-            self, runtime, self.maintenance.quota, self.maintenance.features
+        self.work = WorkAccount(
+            runtime.core.clock, runtime.timing.request_s * BACKLOG_TIMEOUT_FRACTION
         )
-        self.kv: KeyValues = KeyValues(self, runtime, self.users, self.maintenance.over_quota)
+        runtime.subscribe_to_ticks(self.work.tick)
+        clients_elsewhere = ClientsElsewhere(self, self.work)
+        self.accounts = UserAccounts(runtime.core.current_machine, runtime.core.clock)
+        runtime.subscribe_to_ticks(self.accounts.tick)
+        self.admission: WriteAdmission = WriteAdmission(
+            self, runtime, self.maintenance.quota, self.maintenance.features, self.work
+        )
+        self.kv: KeyValues = KeyValues(
+            self, runtime, self.users, self.maintenance.over_quota, self.work
+        )
         self.status = StatusReports(self, runtime, self.kv.range)
         try:
             protection.check_start()
             await runtime.start()
             self.maintenance.start()
+            self.supervisor.start("clients of other members", clients_elsewhere.run)
         except BaseException as error:
             self._stopped = True
             await self.maintenance.stop()
@@ -152,6 +178,7 @@ class Member:
         assert stop_reason is not None
         clean = not stop_reason.done() or not stop_reason.result().fatal
         self.renewals.close()
+        self.work.close()
         await self.admission.close()
         await self.maintenance.stop()
         await self._runtime.stop(clean=clean)
@@ -245,13 +272,15 @@ class Member:
         principal: Principal | None = None,
         term: int = 0,
         estimate: Estimate | None = None,
+        peer: str = "",
     ) -> None:
         """Replicates a command, and passes its Result or error to `done`.
 
         `principal` is the requesting principal. None means an anonymous client, which has almost no
         permissions once authentication is enabled. With a `term`, the command becomes an entry of
         that term or fails with PROPOSAL_DROPPED. A caller that has decoded the command can
-        pass an `estimate` of its cost; otherwise, `admission` determines it.
+        pass an `estimate` of its cost; otherwise, `admission` determines it. `peer` is the address
+        of the client's connection, which identifies it in `work` if it has no principal.
         """
         runtime = self._runtime
         if runtime.disk_monitor.write_error is not None:
@@ -261,13 +290,13 @@ class Member:
             payload = self.maintenance.hashes.compaction(payload)
         elif kind == CommandKind.LEASE_GRANT:
             payload = with_final_ttl(payload, self.machine.config.min_lease_ttl_s)
-        self.admission.write(kind, payload, done, principal, term, estimate)
+        self.admission.write(kind, payload, done, principal, term, estimate, peer)
 
     async def write_async(
-        self, kind: int, payload: bytes, principal: Principal | None = None
+        self, kind: int, payload: bytes, principal: Principal | None = None, peer: str = ""
     ) -> ApplyResult:
         """Like `write`, but returns the result or raises the error."""
-        return await awaited(lambda done: self.write(kind, payload, done, principal))
+        return await awaited(lambda done: self.write(kind, payload, done, principal, peer=peer))
 
     async def linearize(self) -> None:
         """Waits until the local state includes everything that was committed before this call."""

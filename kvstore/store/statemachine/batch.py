@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from kvstore.errors import EtcdError
 from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.store.statemachine.auth.checks import may_change
 from kvstore.store.statemachine.command import (
@@ -24,8 +25,9 @@ from kvstore.store.statemachine.command import (
     outcomes_body,
 )
 from kvstore.store.statemachine.jobs import Job
-from kvstore.store.statemachine.leases import create_lease, delete_lease, has_keys
+from kvstore.store.statemachine.leases import create_lease, delete_lease, has_keys, is_only_key
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S, SLICE_BATCH
+from kvstore.store.statemachine.quotas.enforcement import lease_error, put_error
 from kvstore.store.statemachine.tables import Version
 from kvstore.store.statemachine.write_txn import PendingState
 
@@ -58,28 +60,34 @@ def apply(
     """Applies a batch and returns the outcome of each item (see `outcomes_body`).
 
     New leases have a TTL of at least `min_ttl_s`. With `reserve`, puts are applied despite
-    NOSPACE.
+    NOSPACE and quotas.
     """
     full = not reserve and any(alarm == AlarmType.NOSPACE for _, alarm in pending.state.alarms)
     permissions = pending.permissions
-    outcomes: list[tuple[int, int]] = []
+    has_quotas = not reserve and bool(pending.state.quotas.limits)
+    outcomes: list[tuple[int, int, str]] = []
     left = SLICE_BATCH
     for item in items:
         if not left:
             left = SLICE_BATCH
             yield
         left -= 1
-        if permissions is not None and not may_change(permissions, pending.txn, item):
-            outcomes.append((BatchFailure.DENIED, 0))
+        if permissions is not None and not may_change(
+            permissions, pending.state.auth, pending.txn, item
+        ):
+            outcomes.append((BatchFailure.DENIED, 0, ""))
             continue
         before = pending.newest(item.key)
         failure = _check_item(pending, item, before, full)
         if failure is not _NONE:
-            outcomes.append((failure, before.main if before is not None else 0))
+            outcomes.append((failure, _revision_of(before), ""))
+            continue
+        if has_quotas and (error := _quota_error(pending, item, before)) is not None:
+            outcomes.append((BatchFailure.OVER_QUOTA, _revision_of(before), error.message))
             continue
         pending.journal.reason = item.reason
         _change(pending, item, before, min_ttl_s)
-        outcomes.append((_NONE, pending.revision + 1))
+        outcomes.append((_NONE, pending.revision + 1, ""))
     pending.journal.reason = ""
     return outcomes_body(outcomes) if pending.needs_response else b""
 
@@ -89,18 +97,41 @@ def void(pending: PendingState, items: list[BatchItem]) -> Job[bytes]:
     outcomes = []
     for at, item in enumerate(items, 1):
         before = pending.newest(item.key)
-        outcomes.append((BatchFailure.VOID, before.main if before is not None else 0))
+        outcomes.append((BatchFailure.VOID, _revision_of(before), ""))
         if at % SLICE_BATCH == 0:
             yield
     return outcomes_body(outcomes) if pending.needs_response else b""
+
+
+def _revision_of(version: Version | None) -> int:
+    return 0 if version is None else version.main
+
+
+def _quota_error(
+    pending: PendingState, item: BatchItem, before: Version | None
+) -> EtcdError | None:
+    if item.action == _DELETE:
+        return None
+    if item.action == _PUT_NEW_LEASE and not _replaces_own_lease(pending, item.key, before):
+        error = lease_error(pending)
+        if error is not None:
+            return error
+    return put_error(pending, item.key, len(item.value))
+
+
+def _replaces_own_lease(pending: PendingState, key: bytes, before: Version | None) -> bool:
+    """Returns whether a key is the only one of a lease of the current user."""
+    lease = None if before is None else pending.lease(before.lease)
+    if lease is None or lease.owner != pending.lease_owner:
+        return False
+    return is_only_key(pending.txn, lease.id, key)
 
 
 def _check_item(
     pending: PendingState, item: BatchItem, before: Version | None, full: bool
 ) -> BatchFailure:
     """Returns why an item cannot be applied, or NONE if it can."""
-    actual = before.main if before is not None else 0
-    if item.expected_mod not in (ANY_REVISION, actual):
+    if item.expected_mod not in (ANY_REVISION, _revision_of(before)):
         return BatchFailure.CONFLICT
     action = item.action
     if action == _DELETE:
@@ -130,7 +161,7 @@ def _change(pending: PendingState, item: BatchItem, before: Version | None, min_
         return
     else:
         if action == _PUT_NEW_LEASE:
-            create_lease(pending, item.lease, max(item.ttl_s, min_ttl_s))
+            create_lease(pending, item.lease, max(item.ttl_s, min_ttl_s), pending.lease_owner)
         pending.put(item.key, item.value, item.lease, before)
         if action == _PUT_LEASE:
             return

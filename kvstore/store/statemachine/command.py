@@ -11,10 +11,11 @@ import reprlib
 import struct
 from collections.abc import Sequence
 from enum import IntEnum
-from typing import Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgpack
 
+from kvstore.errors import NO_SPACE, Code, EtcdError
 from raft.types import new_tuple
 
 
@@ -60,10 +61,13 @@ class CommandKind(IntEnum):
     """A change to users, roles or tokens (see `kvstore.store.statemachine.auth.changes`)."""
     LOGIN = 22
     """See `login_payload`."""
+    QUOTAS = 23
+    """See `kvstore.store.statemachine.quotas.commands`. Requires the feature `TEAMS`."""
     BATCH = 40
     """See `batch_payload`."""
     RESERVE_BATCH = 41
-    """A BATCH that the NOSPACE alarm does not reject. Requires the feature `HEALTH_RESERVE`."""
+    """A BATCH that neither the NOSPACE alarm nor a quota rejects. Requires the feature
+    `HEALTH_RESERVE`."""
     TRIM_JOURNAL = 42
     """The key of the last journal record to delete. Requires the feature `SPACE_MANAGEMENT`."""
     SET_CLOCK = 43
@@ -103,6 +107,8 @@ class BatchFailure(IntEnum):
     """The whole batch was prepared in another term."""
     DENIED = 7
     """The caller has no write permission for the key."""
+    OVER_QUOTA = 8
+    """The item exceeds the quota of a prefix, namespace, user or role. The outcome says which."""
 
 
 ANY_REVISION: Final = -1
@@ -135,6 +141,14 @@ class BatchOutcome(NamedTuple):
     revision: int
     """The batch's revision if the item was applied. Otherwise the key's mod revision, or 0 if it is
     absent."""
+    message: str = ""
+    """The message of the error, for OVER_QUOTA."""
+
+    def space_error(self) -> EtcdError | None:
+        """Returns the error if the store or a quota had no room for the item, or None."""
+        if self.failure is BatchFailure.OVER_QUOTA:
+            return EtcdError(Code.RESOURCE_EXHAUSTED, self.message)
+        return NO_SPACE if self.failure is BatchFailure.NO_SPACE else None
 
 
 class CommandError(Exception):
@@ -297,15 +311,15 @@ def _is_batch_item(fields: list[object]) -> bool:
     )
 
 
-def outcomes_body(outcomes: Sequence[tuple[int, int]]) -> bytes:
-    """Encodes the result of a BATCH: (failure, revision) for each item, in order."""
+def outcomes_body(outcomes: Sequence[tuple[int, int, str]]) -> bytes:
+    """Encodes the result of a BATCH: the fields of each item's `BatchOutcome`, in order."""
     return cast("bytes", _pack(outcomes))
 
 
 def read_outcomes(body: bytes) -> list[BatchOutcome]:
     """Decodes an `outcomes_body`."""
-    fields: list[list[int]] = msgpack.unpackb(body)
-    return [new_tuple(BatchOutcome, (_FAILURES[each[0]], each[1])) for each in fields]
+    fields: list[list[Any]] = msgpack.unpackb(body)
+    return [new_tuple(BatchOutcome, (_FAILURES[it[0]], it[1], it[2])) for it in fields]
 
 
 _FAILURES: Final = {int(failure): failure for failure in BatchFailure}

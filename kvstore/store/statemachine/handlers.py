@@ -40,6 +40,8 @@ from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS, REVISION_GAPS_PREFIX
 from kvstore.store.statemachine.meta import Compaction, put_member, save_compaction, save_correction
 from kvstore.store.statemachine.quota import txn_cost
+from kvstore.store.statemachine.quotas import commands as quota_commands
+from kvstore.store.statemachine.quotas.enforcement import put_error
 from kvstore.store.statemachine.results import ApplyResult
 from kvstore.store.statemachine.wire import simple_put
 from kvstore.store.statemachine.write_txn import PendingState
@@ -49,7 +51,8 @@ type Handler = Callable[[PendingState, bytes], "bytes | Job[bytes]"]
 
 
 def _put(pending: PendingState, payload: bytes) -> bytes:
-    put = simple_put(payload) if pending.permissions is None else None
+    is_unrestricted = pending.permissions is None and not pending.state.quotas.limits_keys
+    put = simple_put(payload) if is_unrestricted else None
     if put is None:
         return _general_put(pending, payload)
     key, value, lease = put
@@ -62,12 +65,16 @@ def _put(pending: PendingState, payload: bytes) -> bytes:
 def _general_put(pending: PendingState, payload: bytes) -> bytes:
     request = PutRequest.FromString(payload)
     if pending.permissions is not None:
-        checks.check_put(pending.permissions, pending.txn, request)
+        checks.check_put(pending.permissions, pending.state.auth, pending.txn, request)
     if request.lease and not pending.accepts_keys(request.lease):
         raise errors.LEASE_NOT_FOUND
     before = pending.newest(request.key)
     if before is None and (request.ignore_value or request.ignore_lease):
         raise errors.KEY_NOT_FOUND
+    if pending.state.quotas.limits_keys and not request.ignore_value:
+        over_quota = put_error(pending, request.key, len(request.value))
+        if over_quota is not None:
+            raise over_quota
     return txn.put(pending, request, before)
 
 
@@ -92,7 +99,7 @@ def _txn(pending: PendingState, payload: bytes) -> bytes | Job[bytes]:
 def _checked_txn(
     pending: PendingState, request: TxnRequest, payload: bytes, permissions: UserPermissions
 ) -> Job[bytes]:
-    yield from checks.check_txn(permissions, pending.txn, request)
+    yield from checks.check_txn(permissions, pending.state.auth, pending.txn, request)
     outcome = txn.write_txn(pending, request, payload)
     if isinstance(outcome, bytes):
         return outcome
@@ -176,7 +183,8 @@ def _lease_revoke(pending: PendingState, payload: bytes) -> Job[bytes]:
     number = LeaseRevokeRequest.FromString(payload).ID
     if pending.permissions is not None:
         pending.permissions.require_authenticated()
-        checks.check_lease_writing(pending.permissions, pending.txn, number)
+        checks.check_lease_writing(pending.permissions, pending.state.auth, pending.txn, number)
+    leases.check_unused(pending, payload, number)
     pending.journal.cause = ChangeCause.LEASE_REVOKED
     yield from leases.revoke(pending, number)
     return b""
@@ -345,6 +353,7 @@ HANDLERS: Final[dict[int, Handler]] = {
     CommandKind.LEADER_CHECKPOINTS: _leader_checkpoints,
     CommandKind.AUTH_CHANGE: apply_check.change,
     CommandKind.LOGIN: apply_check.login,
+    CommandKind.QUOTAS: quota_commands.apply_command,
     CommandKind.BATCH: _batch,
     CommandKind.RESERVE_BATCH: _reserve_batch,
     CommandKind.TRIM_JOURNAL: _trim_journal,

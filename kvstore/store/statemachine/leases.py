@@ -19,12 +19,13 @@ from typing import Final
 
 from kvstore import errors
 from kvstore.base.protobuf_wire import int_field
-from kvstore.pb.rpc_pb2 import LeaseCheckpointRequest, LeaseGrantRequest
+from kvstore.pb.rpc_pb2 import LeaseCheckpointRequest, LeaseGrantRequest, LeaseRevokeRequest
 from kvstore.store.statemachine.command import CommandError
 from kvstore.store.statemachine.consul.locks import RESTORED_SESSION_TTL_S, HeldLocks, has_session
-from kvstore.store.statemachine.features import LOCK_DELAYS
+from kvstore.store.statemachine.features import LOCK_DELAYS, TEAMS
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S, SLICE_DELETES, SLICE_RECORDS
+from kvstore.store.statemachine.quotas.enforcement import lease_error
 from kvstore.store.statemachine.tables import LEASE_KEYS, LEASES, lease_id, ordered_key, prefix_end
 from kvstore.store.statemachine.write_txn import Lease, PendingState
 from kvstore.store.storage.errors import StoreCorruptError
@@ -32,13 +33,18 @@ from kvstore.store.storage.store import ReadTxn, WriteTxn
 
 _RECORD = struct.Struct(">qq")
 _ENDED: Final = b"e"
-"""The suffix of the record of a lease that a restore has ended."""
+"""Follows the TTLs in the record of a lease that a restore has ended."""
+_OWNER: Final = b"o"
+"""Precedes the owner, if there is one, at the end of the record."""
 _ID = struct.Struct(">q")
 _GRANT_ID_FIELD = 2
 _GRANT_TTL_FIELD = 3
 
 _FINAL_TTL: Final = int_field(1000, 1)
 """A flag in a field number that LeaseGrantRequest does not define."""
+
+_ONLY_UNUSED: Final = int_field(1001, 1)
+"""Likewise for LeaseRevokeRequest. It has no effect without the feature `TEAMS`."""
 
 _KEY_STEP_BYTES: Final = 256
 """A long key is stored in segments. This many bytes of it cost as much as deleting a short key, or
@@ -60,6 +66,19 @@ def min_grant_ttl(pending: PendingState, request: bytes) -> int:
     return 0 if request.endswith(_FINAL_TTL) else pending.config.min_lease_ttl_s
 
 
+def revocation_payload(number: int, *, only_unused: bool) -> bytes:
+    """Encodes a LEASE_REVOKE payload. With `only_unused`, it fails for a lease that has keys."""
+    request = bytes(LeaseRevokeRequest(ID=number).SerializeToString())
+    return request + _ONLY_UNUSED if only_unused else request
+
+
+def check_unused(pending: PendingState, request: bytes, number: int) -> None:
+    """Raises LEASE_HAS_KEYS if a revocation is only for a lease without keys, and it has any."""
+    is_conditional = request == revocation_payload(number, only_unused=True)
+    if is_conditional and TEAMS in pending.state.features and has_keys(pending.txn, number):
+        raise errors.LEASE_HAS_KEYS
+
+
 def load_leases(txn: ReadTxn) -> list[Lease]:
     """Loads all leases. Raises StoreCorruptError if any are missing.
 
@@ -76,13 +95,25 @@ def load_leases(txn: ReadTxn) -> list[Lease]:
 
 def _read_lease(key: bytes, record: bytes) -> Lease:
     ttl_s, remaining_s = _RECORD.unpack_from(record)
-    return Lease(_ID.unpack(key)[0], ttl_s, remaining_s, record[_RECORD.size :] == _ENDED)
+    flags, _, owner = record[_RECORD.size :].partition(_OWNER)
+    return Lease(_ID.unpack(key)[0], ttl_s, remaining_s, flags == _ENDED, owner.decode())
+
+
+def stored_owner(txn: ReadTxn, number: int) -> str:
+    """Returns the owner of a lease, or "" if it has none or does not exist."""
+    key = lease_id(number)
+    record = txn.get(LEASES, key)
+    return "" if record is None else _read_lease(key, record).owner
 
 
 def put_lease(txn: WriteTxn, lease: Lease) -> None:
     """Writes only the lease's own record."""
     record = _RECORD.pack(lease.ttl_s, lease.remaining_s)
-    txn.put(LEASES, lease_id(lease.id), record + _ENDED if lease.ended else record)
+    if lease.ended:
+        record += _ENDED
+    if lease.owner:
+        record += _OWNER + lease.owner.encode()
+    txn.put(LEASES, lease_id(lease.id), record)
 
 
 def end_lease(txn: WriteTxn, lease: Lease) -> None:
@@ -108,13 +139,16 @@ def grant(pending: PendingState, request: LeaseGrantRequest, min_ttl_s: int) -> 
         raise errors.LEASE_TTL_TOO_LARGE
     if pending.lease(request.ID) is not None:
         raise errors.LEASE_EXISTS
-    lease = create_lease(pending, request.ID, max(request.TTL, min_ttl_s))
+    if (over_quota := lease_error(pending)) is not None:
+        raise over_quota
+    lease = create_lease(pending, request.ID, max(request.TTL, min_ttl_s), pending.lease_owner)
     return int_field(_GRANT_ID_FIELD, lease.id) + int_field(_GRANT_TTL_FIELD, lease.ttl_s)
 
 
-def create_lease(pending: PendingState, number: int, ttl_s: int) -> Lease:
+def create_lease(pending: PendingState, number: int, ttl_s: int, owner: str) -> Lease:
     """Creates a lease. The ID must be unused."""
-    lease = Lease(number, ttl_s)
+    lease = Lease(number, ttl_s, 0, False, owner)
+    pending.count_lease(owner, 1)
     _store(pending, lease)
     pending.granted[number] = lease
     return lease
@@ -122,6 +156,9 @@ def create_lease(pending: PendingState, number: int, ttl_s: int) -> Lease:
 
 def delete_lease(pending: PendingState, number: int) -> None:
     """Deletes a lease that has no attached keys."""
+    lease = pending.lease(number)
+    if lease is not None:  # A key from etcd's backup may refer to a lease that is gone.
+        pending.count_lease(lease.owner, -1)
     pending.txn.delete(LEASES, lease_id(number))
     pending.lease_overlay[number] = None
     pending.granted.pop(number, None)
@@ -148,7 +185,7 @@ def revoke(pending: PendingState, number: int) -> Job[None]:
         if len(keys) == 1:  # Most leases have one key, for which the bulk path is slower.
             pending.delete(keys[0], number)
         else:
-            pending.delete_many(
+            yield from pending.delete_many(
                 [(key, ordered_key(key)) for key in keys], [prefix + key for key in keys]
             )
         if left > 0:
@@ -168,7 +205,7 @@ def _delay_locks(pending: PendingState, locks: HeldLocks) -> Job[None]:
         number = _FIRST_DELAY_LEASE + pending.revision + 1
         while pending.lease(number) is not None:
             number += 1
-        create_lease(pending, number, -(-locks.delay_ns // 10**9))
+        create_lease(pending, number, -(-locks.delay_ns // 10**9), "")
         yield from locks.store_delays(pending, number)
 
 
@@ -202,6 +239,13 @@ def has_keys(txn: ReadTxn, number: int) -> bool:
     prefix = lease_id(number)
     found = txn.seek(LEASE_KEYS, prefix)
     return found is not None and found[0].startswith(prefix)
+
+
+def is_only_key(txn: ReadTxn, number: int, key: bytes) -> bool:
+    """Returns whether no other key is attached to a lease."""
+    prefix = lease_id(number)
+    records = txn.scan(LEASE_KEYS, prefix, prefix_end(prefix))
+    return all(attached == prefix + key for attached, _ in records)
 
 
 def checkpoint(pending: PendingState, request: LeaseCheckpointRequest) -> None:

@@ -54,11 +54,13 @@ from kvstore.store.statemachine.meta import (
     save_sweep,
 )
 from kvstore.store.statemachine.quota import DEFAULT_QUOTA_BYTES, EMPTY_STORE_BYTES, packed_bytes
+from kvstore.store.statemachine.quotas.records import load_usage
+from kvstore.store.statemachine.quotas.table import QuotaTable, Subject, Usage
 from kvstore.store.statemachine.reads.range_cache import RangeCache
 from kvstore.store.statemachine.reads.ranges import CountCache
 from kvstore.store.statemachine.reads.view import StateView
 from kvstore.store.statemachine.tables import JOURNAL, REVISIONS, TABLES, Version
-from kvstore.store.statemachine.write_txn import Lease, LostLock, PendingState
+from kvstore.store.statemachine.write_txn import Lease, Ledger, LostLock, PendingState
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.store import ReadTxn, Store, TableSpec, WriteTxn
 from raft.types import ConfState, Entry
@@ -103,7 +105,7 @@ class StateMachine:
         # The state and the progress of the sweep.
         with closing(store.read()) as txn:
             self._state = self._stored = load_state(txn)
-            self._leases = {lease.id: lease for lease in load_leases(txn)}
+            self._ledger = Ledger(load_leases(txn), load_usage(txn))
             self._sweep = load_sweep(txn)
             self._key_sweep = KeySweep(txn, self._sweep.target) if was_interrupted(txn) else None
             """The key-order sweep in progress, if it is used instead of the one in `compaction`."""
@@ -123,8 +125,12 @@ class StateMachine:
         self._dead = DeadRanges(self._state.revision)
         self._counts = CountCache(self._state.revision)
         self._cache = RangeCache(self._state.revision)
-        self.leases: Mapping[int, Lease] = MappingProxyType(self._leases)
+        self.leases: Mapping[int, Lease] = MappingProxyType(self._ledger.leases)
         """A live, read-only view of all leases by ID."""
+        self.lease_counts: Mapping[str, int] = MappingProxyType(self._ledger.lease_counts)
+        """Likewise, the number of leases of each owner."""
+        self.usage: Mapping[Subject, Usage] = MappingProxyType(self._ledger.usage)
+        """Likewise, the usage of each prefix and namespace that has a quota."""
 
     # Accessors
 
@@ -177,6 +183,11 @@ class StateMachine:
     def auth(self) -> AuthState:
         """The users, roles and tokens. Every change produces a new object."""
         return self._state.auth
+
+    @property
+    def quotas(self) -> QuotaTable:
+        """The limits of prefixes, namespaces, users and roles. Every change replaces the object."""
+        return self._state.quotas
 
     @property
     def incarnation(self) -> Incarnation:
@@ -356,7 +367,7 @@ class StateMachine:
                 self._held = txn
         self._dead.begin_batch(txn, not hold)
         pending = PendingState(
-            txn, self._state, self._leases, self.config, self._versions, self._dead
+            txn, self._state, self._ledger, self.config, self._versions, self._dead
         )
         self._open_batch = pending
         return ApplyBatch(pending, entries, waiting, self)
@@ -388,6 +399,8 @@ class StateMachine:
 
     def prepare_commit(self, pending: PendingState) -> bool:
         """Writes the new state for a batch. Returns False if there is nothing to commit now."""
+        if pending.usage_overlay:
+            pending.save_usage()
         if pending.applied[0] == self._state.applied_index or pending.txn is self._held:
             return False
         save_state(pending.txn, self._state, pending.final_state())
@@ -427,11 +440,7 @@ class StateMachine:
         changes = None if are_many else pending.changes
         self._cache.committed(changes, after.revision)
         self._counts.live.committed(changes, after.revision)
-        for number, lease in pending.lease_overlay.items():
-            if lease is None:
-                self._leases.pop(number, None)
-            else:
-                self._leases[number] = lease
+        self._ledger.adopt(pending)
 
     def index_deleted_keys(self) -> bool:
         """Runs a slice of the scan in `dead_ranges`. Returns False if none is due or possible."""

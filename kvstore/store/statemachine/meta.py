@@ -33,6 +33,8 @@ from kvstore.store.statemachine.incarnation import (
     unpack_incarnation,
 )
 from kvstore.store.statemachine.membership import MemberRecord, pack_member, unpack_member
+from kvstore.store.statemachine.quotas.census import recount
+from kvstore.store.statemachine.quotas.records import QUOTA_RECORDS, load_quotas, quota_records
 from kvstore.store.statemachine.tables import MEMBERS, META, REMOVED, member_id
 from kvstore.store.statemachine.write_txn import AppliedState
 from kvstore.store.storage.errors import IncompatibleStoreError
@@ -149,6 +151,7 @@ def load_state(txn: ReadTxn) -> AppliedState:
         incarnation=unpack_incarnation(
             txn.get(META, _INCARNATION_KEY), txn.get(META, LOST_REVISIONS_KEY)
         ),
+        quotas=load_quotas(txn),
     )
 
 
@@ -160,11 +163,12 @@ def load_hashed(txn: ReadTxn) -> bytes:
     """
     applied = txn.get(META, _APPLIED_KEY) or b""
     records = b"".join(txn.get(META, key) or b"" for key in _HASHED)
-    return applied[_LOG_POSITION_BYTES:] + records + hashed_auth(txn)
+    quotas = b"".join(record for _, record in quota_records(txn))
+    return applied[_LOG_POSITION_BYTES:] + records + hashed_auth(txn) + quotas
 
 
 def save_state(txn: WriteTxn, before: AppliedState, after: AppliedState) -> None:
-    """Writes a batch's changes to the state. Handlers write members and alarms themselves."""
+    """Writes a batch's changes to the state. Members, alarms and quotas are written separately."""
     if before.applied_index == 0:
         txn.put(META, _FORMAT_KEY, _FORMAT)
     if before.cluster_version != after.cluster_version:
@@ -223,7 +227,7 @@ def prepare_incarnation(txn: WriteTxn, must_exceed: int) -> None:
 def load_carried(txn: ReadTxn) -> list[tuple[bytes, bytes]]:
     """Returns the records of this table that have no equivalent in etcd's backup format."""
     found = [(key, record) for key in _CARRIED if (record := txn.get(META, key)) is not None]
-    return found + auth_records(txn)
+    return found + auth_records(txn) + quota_records(txn)
 
 
 def put_carried(txn: WriteTxn, records: Mapping[bytes, bytes]) -> None:
@@ -238,7 +242,11 @@ def put_carried(txn: WriteTxn, records: Mapping[bytes, bytes]) -> None:
     if _FEATURES_KEY in records:
         txn.put(META, _FORMAT_KEY, _FORMAT_WITH_FEATURES)
     put_auth_records(txn, records)
-    load_state(txn)
+    for key, record in records.items():
+        if key.startswith(QUOTA_RECORDS):
+            txn.put(META, key, record)
+    # The keys may differ, after a restore to an earlier time or after writes to etcd.
+    recount(txn, load_state(txn).revision)
 
 
 def put_member(txn: WriteTxn, number: int, member: MemberRecord | None) -> None:

@@ -2,7 +2,7 @@
 
     revisions    main (8 bytes) + sub (8 bytes), plus "t" for a deletion → encoded mvccpb.KeyValue
     keys         ordered key + inverted (main, sub) → version record; empty for a deletion
-    leases       lease ID → TTLs
+    leases       lease ID → TTLs and owner
     lease_keys   lease ID + key → empty
     journal      main + sub → change, time and cause (for one key prefix; see `change_journal`)
 
@@ -87,7 +87,7 @@ class Version:
     constructor is Python code even in the compiled build.
     """
 
-    __slots__ = ("at", "create", "decoded", "lease", "record_key", "version")
+    __slots__ = ("at", "create", "decoded", "lease", "record_key", "size_bytes", "version")
 
     def __init__(
         self, at: bytes, create: int, version: int, lease: int, record_key: bytes = b""
@@ -100,6 +100,8 @@ class Version:
         self.lease = lease
         self.record_key = record_key
         """The key of this version in `keys`, which the next version directly precedes."""
+        self.size_bytes = 0
+        """The length of the key and the value, or 0 if the value has not been read."""
         self.decoded: object = None
         """A small, decoded form of the value, for the next command that finds this version."""
 

@@ -2,8 +2,8 @@
 
 The order matches etcd's. All compares on the path, including nested ones, are evaluated against the
 state before the transaction. Then the path's puts are validated (the key for ignore_*, and the
-lease), followed by its ranges (the revision). Writes happen only after that, so a failed
-transaction changes nothing.
+lease), followed by its ranges (the revision) and the quotas. Writes happen only after that, so a
+failed transaction changes nothing.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from kvstore.pb.rpc_pb2 import (
     PutRequest,
     TxnRequest,
 )
+from kvstore.store.statemachine.auth.permissions import KeyRanges
 from kvstore.store.statemachine.jobs import Job, joined
 from kvstore.store.statemachine.limits import (
     INTERNAL_PREFIX,
@@ -28,6 +29,7 @@ from kvstore.store.statemachine.limits import (
     SLICE_VALUES,
 )
 from kvstore.store.statemachine.mvcc import fetch, newest, stored, walk
+from kvstore.store.statemachine.quotas.enforcement import Growth
 from kvstore.store.statemachine.reads.ranges import RangeReader
 from kvstore.store.statemachine.tables import Version, floor_of, range_bounds, read_version
 from kvstore.store.statemachine.wire import simple_puts
@@ -76,11 +78,13 @@ class _TxnContext:
     """What must be validated on a path, and an operation budget per slice. Nested transactions can
     have tens of thousands of operations."""
 
-    __slots__ = ("_left", "puts", "revisions")
+    __slots__ = ("_left", "deletes", "puts", "revisions")
 
     def __init__(self) -> None:
         self._left = SLICE_OPERATIONS
         self.puts: list[PutRequest] = []
+        self.deletes: list[tuple[bytes, bytes]] = []
+        """The key and the range end of each deletion."""
         self.revisions: list[int] = []
         """The revisions that ranges specify."""
 
@@ -128,6 +132,8 @@ def choose_path(
         body: Any = getattr(op, kind) if kind else None
         if kind == "request_put":
             context.puts.append(body)
+        elif kind == "request_delete_range":
+            context.deletes.append((body.key, body.range_end))
         elif kind == "request_txn":
             body = yield from choose_path(reader, body, context)
         elif kind == "request_range" and body.revision:
@@ -234,7 +240,7 @@ def write_txn(pending: PendingState, request: TxnRequest, payload: bytes) -> byt
         _check_lock_after_restore(pending, request)
     skips_reads = not pending.needs_response
     puts = None if compare_result is None else simple_puts(payload, compare_result, skips_reads)
-    if puts is None:
+    if puts is None or _has_quota(pending, puts):
         return _write_txn(pending, request, compare_result)
     for _, _, lease in puts:
         if lease and not pending.accepts_keys(lease):
@@ -245,6 +251,28 @@ def write_txn(pending: PendingState, request: TxnRequest, payload: bytes) -> byt
         return b""
     response = _response_start(_PUT_FIELD, _nested_header(pending.reading_revision), 0) * len(puts)
     return _SUCCEEDED + response if compare_result else response
+
+
+def _has_quota(pending: PendingState, puts: list[tuple[bytes, bytes, int]]) -> bool:
+    quotas = pending.state.quotas
+    return quotas.limits_keys and any(quotas.subjects_of_key(put[0]) for put in puts)
+
+
+def _check_quotas(pending: PendingState, context: _TxnContext) -> Job[None]:
+    """Raises if a path exceeds a quota. Its deletions are measured only if it needs their space."""
+    growth = Growth(pending)
+    for request in context.puts:
+        if request.ignore_value:
+            growth.write(request.key, pending.size_of(pending.newest(request.key)))
+        else:
+            growth.write(request.key, len(request.key) + len(request.value))
+        if growth.must_yield() or request.ignore_value:
+            yield
+    if growth.error() is not None:
+        yield from growth.delete_ranges(KeyRanges(context.deletes))
+        error = growth.error()
+        if error is not None:
+            raise error
 
 
 def _check_lock_after_restore(pending: PendingState, request: TxnRequest) -> None:
@@ -298,6 +326,8 @@ def _write_txn(
             yield
         _check_put(pending, request_put)
     _check_revisions(reader, context.revisions)
+    if pending.state.quotas.limits_keys and context.puts:
+        yield from _check_quotas(pending, context)
     return (yield from joined((yield from _execute(pending, path, context))))
 
 

@@ -63,6 +63,16 @@ def without_value(kv: bytes, lease: int) -> bytes:
     return kv[:end] + int_field(6, lease)
 
 
+def pair_size(kv: bytes) -> int:
+    """Returns the total length of the key and the value in an encoded pair."""
+    key_start, end = key_span(kv)
+    key_bytes = end - key_start
+    for _ in range(3):  # create, mod and version
+        end = read_varint(kv, end + 1, len(kv))[1]
+    value_start, value_end = _field_span(kv, end, len(kv), 0x2A)
+    return key_bytes + value_end - value_start
+
+
 def is_first_version(kv: bytes, mod_bytes: int) -> bool:
     """Returns whether an encoded pair is the put that created its key.
 

@@ -10,28 +10,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.auth.principal import MEMBER, user_of
 from kvstore.store.statemachine.auth.state import EMPTY as NO_USERS
 from kvstore.store.statemachine.auth.state import AuthState
 from kvstore.store.statemachine.change_journal import EMPTY, ChangeCause, Journal, JournalExtent
 from kvstore.store.statemachine.compaction.dead_ranges import DeadRanges
 from kvstore.store.statemachine.config import StateMachineConfig
+from kvstore.store.statemachine.features import TEAMS
 from kvstore.store.statemachine.incarnation import NEVER_RESTORED, Incarnation
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import (
     CHANGES_MAX,
     DEAD_STEP_KEYS,
+    SLICE_BYTES,
     SLICE_DELETES,
     VERSION_CACHE_ENTRIES,
     VERSION_KEY_BYTES,
 )
 from kvstore.store.statemachine.membership import MemberRecord
 from kvstore.store.statemachine.mvcc import fetch, index_deleted_keys, newest_any, stored, walk
+from kvstore.store.statemachine.quotas.records import put_quota
+from kvstore.store.statemachine.quotas.table import NO_QUOTAS, QuotaTable, Subject, Usage
 from kvstore.store.statemachine.reads.ranges import RangeReader
 from kvstore.store.statemachine.results import DELETE, PUT, Change, Login, new_change
 from kvstore.store.statemachine.tables import (
@@ -52,7 +58,7 @@ from kvstore.store.statemachine.tables import (
     stamp_of,
     version_record,
 )
-from kvstore.store.statemachine.wire import pair, tombstone, tombstone_event
+from kvstore.store.statemachine.wire import pair, pair_size, tombstone, tombstone_event
 from kvstore.store.storage.store import WriteTxn
 from raft.types import new_tuple
 
@@ -70,6 +76,8 @@ class Lease(NamedTuple):
     ended: bool = False
     """Whether a restore has ended the lease. It keeps its keys until it expires, but it cannot be
     renewed and accepts no further keys."""
+    owner: str = ""
+    """The user that has granted it. It is empty without authentication or the feature `TEAMS`."""
 
 
 class LostLock(NamedTuple):
@@ -101,15 +109,43 @@ class AppliedState(NamedTuple):
     auth: AuthState = NO_USERS
     """The users, roles and tokens."""
     incarnation: Incarnation = NEVER_RESTORED
+    quotas: QuotaTable = NO_QUOTAS
+
+
+class Ledger:
+    """The committed state that is too large to copy for each batch. Batches have overlays."""
+
+    def __init__(self, leases: Iterable[Lease], usage: dict[Subject, Usage]) -> None:
+        self.leases = {lease.id: lease for lease in leases}
+        self.lease_counts = dict(Counter([it.owner for it in self.leases.values() if it.owner]))
+        """The number of leases of each owner."""
+        self.usage = usage
+        """The usage of each prefix and namespace that has a quota."""
+
+    def adopt(self, pending: PendingState) -> None:
+        """Applies the overlays of a batch."""
+        for number, lease in pending.lease_overlay.items():
+            if lease is None:
+                self.leases.pop(number, None)
+            else:
+                self.leases[number] = lease
+        for owner, change in pending.lease_count_changes.items():
+            if count := self.lease_counts.pop(owner, 0) + change:
+                self.lease_counts[owner] = count
+        for subject, usage in pending.usage_overlay.items():
+            if usage is None:
+                self.usage.pop(subject, None)
+            else:
+                self.usage[subject] = usage
 
 
 class PendingState:
     """The working state of one batch. Handlers modify it, and the batch commits it."""
 
     __slots__ = (
-        "_committed_leases",
         "_dead",
         "_journaled",
+        "_ledger",
         "_put_record",
         "_versions",
         "applied",
@@ -121,12 +157,14 @@ class PendingState:
         "granted",
         "journal",
         "keys_change",
+        "lease_count_changes",
         "lease_overlay",
         "logins",
         "lost_locks",
         "needs_response",
         "overflowed",
         "permissions",
+        "principal",
         "puts",
         "revision",
         "revoked",
@@ -134,6 +172,7 @@ class PendingState:
         "sub",
         "term",
         "txn",
+        "usage_overlay",
         "written_bytes",
     )
 
@@ -141,7 +180,7 @@ class PendingState:
         self,
         txn: WriteTxn,
         state: AppliedState,
-        leases: Mapping[int, Lease],
+        ledger: Ledger,
         config: StateMachineConfig,
         versions: dict[bytes, Version],
         dead: DeadRanges,
@@ -170,6 +209,8 @@ class PendingState:
         """Whether authentication is enabled."""
         self.permissions: UserPermissions | None = None
         """The permissions of the current entry's principal; None for full access."""
+        self.principal = b""
+        """That principal in its serialized form, or empty if the entry names none."""
         self.logins: list[Login] = []
         self.applied = (state.applied_index, state.applied_term)
         self.revision = state.revision
@@ -191,8 +232,11 @@ class PendingState:
         self.written_bytes = 0
         """The size of the pairs that were put."""
 
-        # Leases and the journal.
-        self._committed_leases = leases
+        # Quotas, leases and the journal.
+        self._ledger = ledger
+        self.usage_overlay: dict[Subject, Usage | None] = {}
+        """The usage of the quotas that this batch has changed or removed (None)."""
+        self.lease_count_changes: dict[str, int] = {}
         self.lease_overlay: dict[int, Lease | None] = {}
         """The leases that this batch granted, checkpointed or revoked (None)."""
         self.granted: dict[int, Lease] = {}
@@ -233,6 +277,7 @@ class PendingState:
         """Marks an entry as applied."""
         self.finish_request()
         self.journal.cause = ChangeCause.CLIENT
+        self.principal = b""
         self.applied = (index, term)
 
     def final_state(self) -> AppliedState:
@@ -251,17 +296,77 @@ class PendingState:
             state.features,
             state.auth,
             state.incarnation,
+            state.quotas,
         )
         after: AppliedState = new_tuple(AppliedState, fields)
         return after
 
+    @property
+    def is_member(self) -> bool:
+        """Whether a member has proposed the current entry for itself."""
+        return self.principal == MEMBER.packed
+
+    # Quotas
+
+    def usage(self, subject: Subject) -> Usage:
+        """Returns the usage of a prefix or namespace that has a quota. Do not modify it."""
+        return self.usage_overlay.get(subject) or self._ledger.usage[subject]
+
+    def changed_usage(self, subject: Subject) -> Usage:
+        """Like `usage`, but returns this batch's own copy."""
+        usage = self.usage_overlay.get(subject)
+        if usage is None:
+            usage = self.usage_overlay[subject] = self._ledger.usage[subject].copy()
+        return usage
+
+    def save_usage(self) -> None:
+        """Writes the quotas whose usage has changed, once per batch."""
+        for subject, usage in self.usage_overlay.items():
+            if usage is not None:
+                put_quota(self.txn, subject, self.state.quotas.limits[subject], usage)
+
+    def size_of(self, version: Version | None) -> int:
+        """Returns the length of the key and the value of a live version, or 0 for None."""
+        if version is None:
+            return 0
+        if not version.size_bytes:
+            version.size_bytes = pair_size(self.stored(version))
+        return version.size_bytes
+
+    def _account(self, key: bytes, size_bytes: int) -> int:
+        """Updates the quotas of a key before it is put, or deleted if `size_bytes` is 0. Returns
+        its former size if any quota has needed that."""
+        old_bytes = -1
+        for subject in self.state.quotas.subjects_of_key(key):
+            if self.usage(subject).includes(key):
+                if old_bytes < 0:
+                    old_bytes = self.size_of(self.newest(key))
+                if old_bytes != size_bytes:
+                    self.changed_usage(subject).change(key, old_bytes, size_bytes)
+        return max(old_bytes, 0)
+
     # Leases
+
+    @property
+    def lease_owner(self) -> str:
+        """The owner of the leases that the current entry grants."""
+        has_user = self.auth_enabled and bool(self.principal) and TEAMS in self.state.features
+        return user_of(self.principal) if has_user else ""
+
+    def leases_owned_by(self, owner: str) -> int:
+        """Returns the number of a user's leases."""
+        return self._ledger.lease_counts.get(owner, 0) + self.lease_count_changes.get(owner, 0)
+
+    def count_lease(self, owner: str, change: int) -> None:
+        """Records that a lease was created (1) or deleted (-1)."""
+        if owner:
+            self.lease_count_changes[owner] = self.lease_count_changes.get(owner, 0) + change
 
     def lease(self, number: int) -> Lease | None:
         """Returns a lease, taking this batch's changes into account, or None."""
         if number in self.lease_overlay:
             return self.lease_overlay[number]
-        return self._committed_leases.get(number)
+        return self._ledger.leases.get(number)
 
     def accepts_keys(self, number: int) -> bool:
         """Returns whether a key may be attached to a lease."""
@@ -317,6 +422,9 @@ class PendingState:
         else:
             create, version, old_lease = before.create, before.version + 1, before.lease
         kv = pair(key, value, create=create, mod=main, version=version, lease=lease)
+        size_bytes = len(key) + len(value)
+        if self.state.quotas.limits_keys:
+            self._account(key, size_bytes)
 
         # Append the KeyValue to the history and add its version to the key index.
         txn = self.txn
@@ -325,6 +433,7 @@ class PendingState:
         self.written_bytes += len(kv)
         self._put_record(REVISIONS, at, kv, b"")
         written = Version(at, create, version, lease, ordered + stamp_of(at))
+        written.size_bytes = size_bytes
         record = version_record(create, version, lease)
         self._put_record(KEYS, written.record_key, record, successor)
         if lease != old_lease:
@@ -350,6 +459,8 @@ class PendingState:
         txn = self.txn
         if key.startswith(self._journaled):
             self.journal.append(main, sub, DELETE, key, self._last_value(key))
+        if self.state.quotas.limits_keys:
+            self._account(key, 0)
         self.keys_change -= 1
         txn.put(REVISIONS, at + TOMBSTONE_MARK, tombstone(key))
         successor = (self._versions.get(key) or ABSENT).record_key
@@ -366,11 +477,25 @@ class PendingState:
             event = tombstone_event(key, main)
             self.changes.append(new_change((main, sub, DELETE, key, event, False, 0)))
 
-    def delete_many(self, victims: Sequence[tuple[bytes, bytes]], leases: Sequence[bytes]) -> None:
+    def delete_many(
+        self, victims: Sequence[tuple[bytes, bytes]], leases: Sequence[bytes]
+    ) -> Job[None]:
         """Deletes many keys, given as (key, ordered key) pairs in key order.
 
         `leases` are their records in LEASE_KEYS.
         """
+        if self.state.quotas.limits_keys:
+            read_bytes = 0
+            for key, _ in victims:
+                read_bytes += self._account(key, 0)
+                if read_bytes >= SLICE_BYTES:
+                    read_bytes = 0
+                    yield
+        self._write_tombstones(victims, leases)
+
+    def _write_tombstones(
+        self, victims: Sequence[tuple[bytes, bytes]], leases: Sequence[bytes]
+    ) -> None:
         # Working table by table is cheaper than key by key.
         main = self.revision + 1
         first = self.sub
@@ -468,7 +593,7 @@ class PendingState:
                 for (_, record), (key, _) in zip(found, victims, strict=True)
                 if lease_bytes(record)
             ]
-            self.delete_many(victims, attached)
+            yield from self.delete_many(victims, attached)
             deleted += len(found)
             position = part.resume
             if position is not None:

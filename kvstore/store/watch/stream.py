@@ -62,6 +62,15 @@ class _Hub(Protocol):
     def ring(self) -> None: ...
 
 
+class WatchQuota(Protocol):
+    """Counts the watchers of a user."""
+
+    def add_watch(self) -> None:
+        """Raises EtcdError if the user may not have another one."""
+
+    def remove_watch(self) -> None: ...
+
+
 class WatchStream:
     """A watch stream, created by `WatchHub.open`. It must be used only on the hub's thread."""
 
@@ -74,6 +83,7 @@ class WatchStream:
         "_next_id",
         "_notified",
         "_queue",
+        "_quotas",
         "_state",
         "_wake",
         "_watchers",
@@ -85,6 +95,8 @@ class WatchStream:
         self._state = Reservation(hub.memory.state, client)
         self._wake = wake
         self._watchers: dict[int, Watcher] = {}
+        self._quotas: dict[int, WatchQuota] = {}
+        """By watch ID. Authentication may be enabled while the stream is open."""
         self._next_id = 0
         self._queue: list[bytes | LazyMessage] = []
         self._bytes = 0
@@ -95,8 +107,9 @@ class WatchStream:
 
     # Called by the transport.
 
-    def request(self, message: WatchRequest) -> None:
-        """Handles a client request. Responses are returned by `take`.
+    def request(self, message: WatchRequest, quota: WatchQuota | None = None) -> None:
+        """Handles a client request. Responses are returned by `take`. A new watcher counts toward
+        `quota` until it ends.
 
         Raises EtcdError(TOO_MANY_REQUESTS) if the client keeps sending requests without reading
         responses, and the stream must then be closed. This cannot happen if the transport honors
@@ -108,7 +121,7 @@ class WatchStream:
             raise errors.TOO_MANY_REQUESTS
         kind = message.WhichOneof("request_union")
         if kind == "create_request":
-            self._create(message.create_request)
+            self._create(message.create_request, quota)
         elif kind == "cancel_request":
             self._cancel(message.cancel_request.watch_id)
         elif kind == "progress_request":
@@ -233,6 +246,9 @@ class WatchStream:
     def remove(self, watcher: Watcher) -> None:
         """Removes a watcher and frees its ID."""
         del self._watchers[watcher.watch_id]
+        quota = self._quotas.pop(watcher.watch_id, None)
+        if quota is not None:
+            quota.remove_watch()
         self._state.charge(-_watcher_bytes(watcher.key, watcher.end))
         if watcher.state is WatcherState.BLOCKED:
             del self._blocked[watcher]
@@ -252,7 +268,7 @@ class WatchStream:
         blocked, self._blocked = self._blocked, {}
         self._hub.put_behind(blocked)
 
-    def _create(self, create: WatchCreateRequest) -> None:
+    def _create(self, create: WatchCreateRequest, quota: WatchQuota | None) -> None:
         """Creates a watcher, validating the request in the same order as etcd."""
         key, end = create.key or b"\x00", _range_end(create.range_end)
         reason = ""
@@ -266,26 +282,35 @@ class WatchStream:
             reason = _TOO_MANY
         elif len(create.filters) > _FILTERS_MAX:
             reason = f"kvstore: too many watch filters (limit {_FILTERS_MAX}); list each one once"
-        elif not self._reserve(_watcher_bytes(key, end)):
-            reason = _NO_MEMORY.format(self._state.share.limit_bytes)
+        else:
+            reason = self._reserve(_watcher_bytes(key, end), quota)
         header = self._hub.header(self._hub.current)
         if reason:
             self.push_control(encoding.rejected(header, reason))
             return
         watcher = Watcher(self, create.watch_id or self._free_id(), create, key=key, end=end)
         self._watchers[watcher.watch_id] = watcher
+        if quota is not None:
+            self._quotas[watcher.watch_id] = quota
         self.push_control(encoding.created(header, watcher.watch_id))
         self._hub.admit(watcher, create.start_revision)
 
-    def _reserve(self, size: int) -> bool:
-        """Reserves a watcher's memory. The member's own watchers are never rejected."""
+    def _reserve(self, size: int, quota: WatchQuota | None) -> str:
+        """Reserves a watcher's memory and counts it, or returns why that is impossible. The
+        member's own watchers are never rejected."""
         state = self._state
         if not state.client:
             state.charge(size)
         elif not state.try_grow(size):
             state.share.rejections += 1
-            return False
-        return True
+            return _NO_MEMORY.format(state.share.limit_bytes)
+        if quota is not None:
+            try:
+                quota.add_watch()
+            except errors.EtcdError as error:
+                state.charge(-size)
+                return error.message
+        return ""
 
     def _free_id(self) -> int:
         while self._next_id in self._watchers:

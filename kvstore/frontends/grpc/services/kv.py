@@ -123,7 +123,9 @@ class KVService:
             self._member.kv.read_txn(request, validation.is_serializable(request), done, call)
         else:
             validation.check_size(call.payload, self._max_request_bytes)
-            self._member.write(CommandKind.TXN, call.payload, done, call.principal, 0, estimate)
+            self._member.write(
+                CommandKind.TXN, call.payload, done, call.principal, 0, estimate, call.peer
+            )
 
     def compact(self, call: Call) -> None:
         """Compacts the history. The revision is validated at apply time.
@@ -147,7 +149,7 @@ class KVService:
     def _write(self, kind: CommandKind, call: Call, estimate: Estimate | None = None) -> None:
         validation.check_size(call.payload, self._max_request_bytes)
         done = reply_callback(call, self._member.header)
-        self._member.write(kind, call.payload, done, call.principal, 0, estimate)
+        self._member.write(kind, call.payload, done, call.principal, 0, estimate, call.peer)
         call.payload = b""  # the log entry now owns the bytes
 
     def range_stream(self, call: Call) -> AsyncIterator[bytes]:

@@ -54,7 +54,7 @@ class LeaseService:
             request.ID = self._member.leases.new_id()
             payload = serialize(request)
         done = reply_callback(call, self._member.header)
-        self._member.write(CommandKind.LEASE_GRANT, payload, done, call.principal)
+        self._member.write(CommandKind.LEASE_GRANT, payload, done, call.principal, peer=call.peer)
         return None
 
     async def _grant_after_restore(self, call: Call) -> bytes:
@@ -65,7 +65,9 @@ class LeaseService:
         """Removes the lease and every key attached to it."""
         validation.parse(rpc_pb2.LeaseRevokeRequest, call.payload)
         done = reply_callback(call, self._member.header)
-        self._member.write(CommandKind.LEASE_REVOKE, call.payload, done, call.principal)
+        self._member.write(
+            CommandKind.LEASE_REVOKE, call.payload, done, call.principal, peer=call.peer
+        )
 
     async def time_to_live(self, call: Call) -> bytes:
         """Returns a lease's remaining TTL, or −1 (not an error) if the lease does not exist."""
@@ -188,6 +190,7 @@ class _KeepAliveSession(OrderedSession):
     def __init__(self, member: Member, authenticator: Authenticator, writer: StreamWriter) -> None:
         super().__init__(authenticator, writer)
         self._member = member
+        self._accounts = member.accounts
         self._request = _NO_REQUEST
         """The current request. Most streams renew a single lease, and so repeat it."""
 
@@ -207,6 +210,7 @@ class _KeepAliveSession(OrderedSession):
             except LoginNotAppliedError:
                 self.authenticate_and_renew(self._enqueue(header))
                 return
+        self._accounts.of(principal).count()
         ttl_s = member.leases.try_renew(request.lease_id)
         if not ttl_s:
             self._renew(self._enqueue(header), principal)

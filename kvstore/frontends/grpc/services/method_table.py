@@ -18,8 +18,10 @@ from kvstore.frontends.grpc.services.election import ElectionService
 from kvstore.frontends.grpc.services.health import HealthService
 from kvstore.frontends.grpc.services.kv import KVService
 from kvstore.frontends.grpc.services.lease import LeaseService
+from kvstore.frontends.grpc.services.lease_owners import LeaseOwnerService
 from kvstore.frontends.grpc.services.lock import LockService
 from kvstore.frontends.grpc.services.maintenance import MaintenanceService
+from kvstore.frontends.grpc.services.quotas import QuotaService
 from kvstore.frontends.grpc.services.reflection import ReflectionService
 from kvstore.frontends.grpc.services.registry import RegistryGrpcService
 from kvstore.frontends.grpc.services.roles import RoleService
@@ -73,6 +75,14 @@ class GrpcApi:
     parts: Parts = field(default_factory=Parts)
 
 
+def _registry_services(registry: RegistryService, interceptors: Interceptors) -> list[_Service]:
+    return [
+        RegistryGrpcService(registry, interceptors),
+        QuotaService(registry, interceptors),
+        LeaseOwnerService(registry, interceptors),
+    ]
+
+
 def build_api(
     member: Member,
     registry: RegistryService | None = None,
@@ -115,7 +125,7 @@ def build_api(
         LockService(member, interceptors),
         ElectionService(member, interceptors),
         health,
-        *(() if registry is None else (RegistryGrpcService(registry, interceptors),)),
+        *(() if registry is None else _registry_services(registry, interceptors)),
         ReflectionService(interceptors.authenticator),
     )
     for service in services:

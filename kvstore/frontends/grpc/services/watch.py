@@ -67,6 +67,7 @@ class _WatchSession:
         sessions: dict[_WatchSession, None],
     ) -> None:
         self._users = member.users
+        self._accounts = member.accounts
         self._authenticator = authenticator
         self._writer = writer
         self._sessions = sessions
@@ -76,7 +77,7 @@ class _WatchSession:
         """The permissions that all watches were last checked against, or None if some may be
         unchecked."""
         self._auth_task: asyncio.Task[None] | None = None
-        """The task that catches up with the cluster before a watch is rejected."""
+        """The task that waits for a rate limit, or catches up before a watch is rejected."""
         self._stream = member.kv.watches.open(writer.wake, writer.peer)
         self.take = self._stream.take
 
@@ -92,7 +93,8 @@ class _WatchSession:
         ):
             self._authenticate(request)
         else:
-            self._stream.request(request)
+            self._accounts.anonymous.count()
+            self._stream.request(request, self._accounts.anonymous)
 
     def _authenticate(self, request: rpc_pb2.WatchRequest) -> None:
         """Authenticates the caller and creates the watch if it is permitted."""
@@ -101,9 +103,12 @@ class _WatchSession:
         except (LoginNotAppliedError, EtcdError) as error:
             if isinstance(error, EtcdError):
                 detach(error)
-            self._auth_task = asyncio.get_running_loop().create_task(self._wait(request))
         else:
-            self._stream.request(request)
+            account = self._accounts.of(self._principal)
+            if account.try_admit():
+                self._stream.request(request, account)
+                return
+        self._auth_task = asyncio.get_running_loop().create_task(self._wait(request))
 
     async def _wait(self, request: rpc_pb2.WatchRequest) -> None:
         async def authorize() -> None:
@@ -111,7 +116,10 @@ class _WatchSession:
 
         try:
             await self._users.retry_denied(authorize)
-            self._stream.request(request)
+            if not self._accounts.of(self._principal).try_admit():
+                await self._accounts.of(self._principal).admit()
+                await authorize()  # The permission may have been revoked meanwhile.
+            self._stream.request(request, self._accounts.of(self._principal))
         except EtcdError as error:
             self._reject(request, error)
         self._auth_task = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from typing import Final
 
 import msgpack
@@ -13,12 +14,15 @@ from kvstore.store.statemachine import MEMBER, AuthChange
 from kvstore.store.statemachine.auth.changes import change_payload
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.features import TEAMS
+from kvstore.store.statemachine.quotas.commands import count_payload
+from kvstore.store.statemachine.quotas.table import Subject
 
 _INTERVAL_S: Final = 1.0
 
 
 class TeamUpkeep:
-    """Enables the feature in a cluster with authentication, and deletes expired tokens."""
+    """Enables the feature in a cluster with authentication, deletes expired tokens, and completes
+    the count of a new quota if the member that has set it does not."""
 
     def __init__(self, member: WritingMember, features: FeatureNegotiator) -> None:
         self._member = member
@@ -34,6 +38,9 @@ class TeamUpkeep:
             if member.machine.auth.enabled:
                 await self._features.demand(TEAMS)  # Leases record their owner from then on.
             await self._delete_expired_tokens()
+            usage = member.machine.usage
+            for subject in [each for each in usage if usage[each].counted_to is not None]:
+                await complete_count(member, subject)
 
     async def _delete_expired_tokens(self) -> None:
         """Members reject an expired token by themselves. Deleting it also ends its streams."""
@@ -41,3 +48,15 @@ class TeamUpkeep:
         if 0 < member.machine.auth.next_token_expiry_ms <= now_ms:
             payload = change_payload(AuthChange.TOKENS_EXPIRE, msgpack.packb(now_ms))
             await member.write_async(CommandKind.AUTH_CHANGE, payload, MEMBER)
+
+
+async def complete_count(
+    member: WritingMember, subject: Subject, deadline: float = math.inf
+) -> None:
+    """Proposes steps until all keys of a quota are counted, the quota is removed, or the member's
+    clock reaches `deadline`."""
+    while member.clock() < deadline:
+        usage = member.machine.usage.get(subject)
+        if usage is None or usage.counted_to is None:
+            return
+        await member.write_async(CommandKind.QUOTAS, count_payload(subject), MEMBER)

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, Protocol
 
 from kvstore.errors import TIMEOUT, TOO_MANY_REQUESTS, EtcdError, detach
 from kvstore.store.member.callbacks import Done
+from kvstore.store.member.clients.work_account import client_name
 from kvstore.store.member.limits import (
     MAX_PINNED_VIEWS,
     MAX_PINNED_VIEWS_PER_CLIENT,
@@ -41,7 +42,7 @@ class Caller(Protocol):
 
     @property
     def peer(self) -> str:
-        """The client's address. Reads from one address start in order."""
+        """The address of the client's connection."""
 
     @property
     def deliverable(self) -> bool:
@@ -66,8 +67,8 @@ class Read:
         """The client, or None for the member itself."""
         self.short = short
         """Whether the read takes only microseconds, which gives it priority."""
-        self.queue_key = caller.peer if caller is not None else ""
-        """The queue key. Reads with the same key start in order."""
+        self.queue_key = "" if caller is None else client_name(caller.principal, caller.peer)
+        """The client's user or connection. Reads with the same key start in order."""
 
     @property
     def is_abandoned(self) -> bool:

@@ -1,6 +1,7 @@
 """Reserves the cost of a write before it is proposed.
 
-A write that is cheap in any state is proposed at once. Any other takes these steps:
+A write first takes its turn in its client's lane (see `clients.work_account`). If it is cheap in
+any state, it is then proposed at once. Any other takes these steps:
 
 1. It is measured in the local state, in time slices (see `surveyor`). One that exceeds a limit is
    rejected.
@@ -32,12 +33,17 @@ from kvstore.errors import (
     detach,
 )
 from kvstore.store.member.callbacks import Done, awaited
+from kvstore.store.member.clients.work_account import (
+    MEASURED_WORK_BYTES,
+    REQUEST_WORK_BYTES,
+    Turn,
+    WorkAccount,
+    client_name,
+)
 from kvstore.store.member.limits import (
     BACKLOG_TIMEOUT_FRACTION,
-    GROWTH_IN_FLIGHT_BYTES,
     MAX_WRITES_IN_ADMISSION,
     UNMEASURED_WORK_BYTES,
-    WORK_IN_FLIGHT_BYTES,
 )
 from kvstore.store.member.maintenance.feature_negotiator import FeatureNegotiator
 from kvstore.store.member.roles import ReadingMember
@@ -57,6 +63,8 @@ from kvstore.store.statemachine.features import METERED_WRITES
 _LOG = logging.getLogger(__name__)
 _NEGLIGIBLE_BYTES: Final = 256 * 1024
 """A write needs no reservation if its work, and its growth beyond its own size, are below this."""
+_GROWTH_WORK: Final = 2
+"""Replicating and storing a byte is as much work as reading this many."""
 _RESULT_COPIES: Final = 3
 """A result is copied when its parts are joined, and again when it gets its header."""
 _BRIEF_TURN_S: Final = 0.1
@@ -106,12 +114,6 @@ def _largest_turn(share: Share) -> int:
     return share.large_limit_bytes // 2 + 1
 
 
-def _share(name: str, limit_bytes: int) -> Share:
-    share = Share(name, 1, 0)
-    share.set_account_limit(limit_bytes)
-    return share
-
-
 class WriteAdmission:
     """Admits the writes of one member."""
 
@@ -121,16 +123,17 @@ class WriteAdmission:
         runtime: MemberRuntime,
         quota: QuotaTracker,
         features: FeatureNegotiator,
+        account: WorkAccount,
     ) -> None:
         self._member = member
+        self._account = account
         self._core, self._loop = runtime.core, runtime.loop
         self._quota, self._features = quota, features
         self._surveyor = WriteSurveyor(member, runtime.core, quota)
         self._long_measurement = asyncio.Lock()
         """Held from the start of a long measurement until its write has its reservations."""
         self._timeout_s = runtime.timing.request_s * BACKLOG_TIMEOUT_FRACTION
-        self.work = _share("work", WORK_IN_FLIGHT_BYTES)
-        self.growth = _share("growth", GROWTH_IN_FLIGHT_BYTES)
+        self.work, self.growth = account.work, account.growth
         value_bytes = max(member.config.max_request_bytes, 1)
         self._unmeasured_values_left = UNMEASURED_WORK_BYTES // value_bytes
         """How many more values the pending writes may read without being measured."""
@@ -149,10 +152,43 @@ class WriteAdmission:
         principal: Principal | None,
         term: int,
         estimate: Estimate | None,
+        peer: str,
     ) -> None:
         """Implements `Member.write`."""
+        is_known = estimate is not None
         if estimate is None:
             estimate = self._surveyor.estimate(kind, payload)
+        client = client_name(principal, peer)
+        if client and kind != CommandKind.RESERVE_BATCH:
+            lanes = self._account.client(client)
+            if estimate is None:
+                lane, turn_bytes = lanes.measured_writes, MEASURED_WORK_BYTES + len(payload)
+            else:
+                growth_bytes = max(estimate.growth_bytes, len(payload))
+                lane = lanes.writes
+                turn_bytes = REQUEST_WORK_BYTES + estimate.work_bytes + _GROWTH_WORK * growth_bytes
+            turn = Turn(lane, turn_bytes, done)
+            done = turn.finish
+            if not lane.try_start(turn):
+                write = Write(kind, payload, done, principal, term)
+                start = partial(self._resume, write, estimate if is_known else None)
+                lane.wait(turn, start, len(payload))
+                return
+        self._start(kind, payload, done, principal, term, estimate)
+
+    def _resume(self, write: Write, estimate: Estimate | None) -> None:
+        """Starts a write that has waited for its turn, in which the keys may have changed."""
+        self._start(*write, estimate or self._surveyor.estimate(write.kind, write.payload))
+
+    def _start(
+        self,
+        kind: int,
+        payload: bytes,
+        done: Done[ApplyResult],
+        principal: Principal | None,
+        term: int,
+        estimate: Estimate | None,
+    ) -> None:
         cost = None
         if estimate is not None and estimate.values <= self._unmeasured_values_left:
             growth_bytes, values, work_bytes = estimate

@@ -15,6 +15,7 @@ from kvstore.store.statemachine.auth.changes import AuthChange, apply_change
 from kvstore.store.statemachine.auth.permissions import ANONYMOUS
 from kvstore.store.statemachine.auth.principal import split
 from kvstore.store.statemachine.command import CommandKind, read_login
+from kvstore.store.statemachine.quotas.commands import remove_orphans
 from kvstore.store.statemachine.results import Login
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ def authorize_entry(pending: PendingState, kind: int, payload: bytes) -> tuple[i
     pending.permissions = None
     if kind == CommandKind.AS_USER:
         kind, principal, payload = split(payload)
+        pending.principal = principal
         if pending.auth_enabled:
             pending.permissions = pending.state.auth.permissions_of(principal)
     elif kind not in _MEMBER_COMMANDS:
@@ -63,6 +65,7 @@ def change(pending: PendingState, payload: bytes) -> bytes:
         pending.state = pending.state._replace(auth=auth)
         pending.auth_enabled = auth.enabled
         pending.permissions = None
+        remove_orphans(pending)
     return b""
 
 

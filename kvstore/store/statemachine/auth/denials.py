@@ -60,6 +60,15 @@ def denied_lease(user: Grantee, lease_id: int, *, writes: bool) -> EtcdError:
     )
 
 
+def denied_foreign_lease(user: Grantee, lease_id: int) -> EtcdError:
+    """Returns the error for a lease without keys that belongs to another team."""
+    return PERMISSION_DENIED.with_detail(
+        f"lease {lease_id:016x} has no keys yet, and user {user.name!r} has no role in common with "
+        "its owner; grant a lease of your own, or have an administrator run `kvstore user "
+        f"grant-role {shlex.quote(user.name)} ROLE`"
+    )
+
+
 def denied_administration(user: Grantee) -> EtcdError:
     """Returns the error for a request that needs the root role."""
     return _denied(user, "the role root", f"user grant-role {shlex.quote(user.name)} root")

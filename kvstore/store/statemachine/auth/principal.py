@@ -94,3 +94,10 @@ def unpack(packed: bytes) -> Principal:
         return Principal(AuthMethod(method), name.decode(), at)
     except (ValueError, TypeError, struct.error) as error:
         raise CommandError(f"cannot decode the principal of a command: {error}") from error
+
+
+def user_of(packed: bytes) -> str:
+    """Returns the user in `Principal.packed`."""
+    if packed[0] == AuthMethod.ACL:
+        return unpack(packed).user
+    return packed[_HEAD_BYTES - 1 :].decode()

@@ -177,6 +177,7 @@ class AuthState:
         self._by_principal: dict[bytes, UserPermissions | EtcdError | None] = {}
         self._by_token: BoundedCache[object, UserPermissions] = BoundedCache(_CACHE_MAX)
         self._secrets: _TokenSecrets | None = None
+        self._users_by_role: dict[str, list[str]] | None = None
 
     def changed(self, **fields: Any) -> AuthState:
         """Returns a copy with some fields replaced."""
@@ -224,6 +225,25 @@ class AuthState:
         """Returns whether a user has the root role."""
         user = self.users.get(name)
         return user is not None and ROOT in user.roles
+
+    def users_with_role(self, role: str) -> list[str]:
+        """Returns the names of the users that have a role."""
+        if self._users_by_role is None:
+            self._users_by_role = {}
+            for user in self.users.values():
+                for name in user.roles:
+                    self._users_by_role.setdefault(name, []).append(user.name)
+        return self._users_by_role.get(role, [])
+
+    def shares_leases(self, owner: str, user: Grantee) -> bool:
+        """Returns whether a user may use an owner's lease while it has no keys that decide that.
+
+        That is so if they have a role in common, or if the owner is an administrator or no user.
+        """
+        other = self.users.get(owner)
+        if other is None or owner == user.name or ROOT in other.roles:
+            return True
+        return any(role in user.roles for role in other.roles)
 
     def permissions(self, principal: Principal | None) -> UserPermissions | None:
         """Returns a principal's permissions, or None for full access.

@@ -6,7 +6,7 @@ cannot reuse pinned pages, so a view should live for a few seconds at most.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import Final
 
@@ -42,7 +42,7 @@ from kvstore.store.statemachine.hashing import (
 )
 from kvstore.store.statemachine.incarnation import LostRevisions
 from kvstore.store.statemachine.jobs import Job
-from kvstore.store.statemachine.leases import attached_keys, revocation_work
+from kvstore.store.statemachine.leases import attached_keys, has_keys, revocation_work
 from kvstore.store.statemachine.limits import SLICE_VALUES, SMALL_RANGE_KEYS, SMALL_RANGE_RECORDS
 from kvstore.store.statemachine.meta import load_corrections
 from kvstore.store.statemachine.mvcc import (
@@ -53,6 +53,7 @@ from kvstore.store.statemachine.mvcc import (
     stored,
     walk,
 )
+from kvstore.store.statemachine.quotas.census import SizedKeys, next_keys
 from kvstore.store.statemachine.reads.key_listing import (
     KeyListing,
     KeyRevision,
@@ -165,7 +166,7 @@ class StateView:
         """Like `permit_range`, for a transaction."""
         permissions = self.auth.permissions(principal)
         if permissions is not None:
-            yield from check_txn(permissions, self._txn, request)
+            yield from check_txn(permissions, self.auth, self._txn, request)
 
     def permit_leases(
         self, principal: Principal | None, numbers: Iterable[int], *, writing: bool
@@ -177,7 +178,7 @@ class StateView:
         permissions.require_authenticated()
         for at, number in enumerate(numbers, 1):
             if writing:
-                check_lease_writing(permissions, self._txn, number)
+                check_lease_writing(permissions, self.auth, self._txn, number)
             else:
                 check_lease_reading(permissions, self._txn, number)
             if at % SLICE_VALUES == 0:
@@ -246,6 +247,10 @@ class StateView:
         """Returns the keys attached to a lease, in key order; empty for an unknown lease."""
         return attached_keys(self._txn, lease_id, self.may_keep)
 
+    def lease_has_keys(self, lease_id: int) -> bool:
+        """Returns whether any key is attached to a lease."""
+        return has_keys(self._txn, lease_id)
+
     def revocation_work(self, lease_id: int, limit: int) -> int:
         """Returns the work of revoking a lease, in deleted records. Stops counting at `limit`."""
         return revocation_work(self._txn, lease_id, limit)
@@ -288,6 +293,10 @@ class StateView:
     def key_sizes(self, position: bytes) -> Job[tuple[list[tuple[bytes, int]], bytes | None]]:
         """Measures the next few keys; see `key_listing`."""
         return key_sizes(self._txn, self.revision, position)
+
+    def sized_keys(self, prefixes: Sequence[bytes], after: bytes) -> Job[SizedKeys]:
+        """Returns the next live keys with sorted prefixes, and their sizes as quotas count them."""
+        return next_keys(self._txn, self.revision, prefixes, after)
 
     def history_sizes(self, stop: bytes) -> Job[tuple[list[tuple[bytes, int]], bytes | None]]:
         """Measures the next few old versions; see `key_listing`."""

@@ -13,6 +13,7 @@ from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.leases import create_lease, delete_lease, has_keys
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S
+from kvstore.store.statemachine.quotas.enforcement import lease_error
 from kvstore.store.statemachine.reads.key_listing import live_keys
 from kvstore.store.statemachine.write_txn import PendingState
 from kvstore.store.statemachine.znodes.paths import Keys, decoded_path, range_end_of, shared_keys
@@ -114,9 +115,21 @@ def _execute(
             if full and write_cost([operation]):
                 raise ZnodeError(Code.QUOTA_EXCEEDED)
         except ZnodeError as error:
-            skipped = [OpResult(Code.RUNTIME_INCONSISTENCY)] * (len(operations) - at - 1)
-            return error.code, [OpResult(0)] * at + [OpResult(error.code)] + skipped
+            return _failure(error.code, at, len(operations))
+    if (
+        transaction.has_quotas
+        and write_cost(operations)
+        and (yield from transaction.exceeds_quota())
+    ):
+        culprit = max([at for at, each in enumerate(operations) if write_cost([each])])
+        return _failure(Code.QUOTA_EXCEEDED, culprit, len(operations))
     return 0, results
+
+
+def _failure(code: int, at: int, count: int) -> tuple[int, list[OpResult]]:
+    """Returns the outcome of `count` operations, of which the one at `at` has failed."""
+    skipped = [OpResult(Code.RUNTIME_INCONSISTENCY)] * (count - at - 1)
+    return code, [OpResult(0)] * at + [OpResult(code)] + skipped
 
 
 def _session_error(pending: PendingState, keys: Keys, request: Writes | CloseSession) -> int:
@@ -132,7 +145,9 @@ def _open(pending: PendingState, keys: Keys, request: OpenSession) -> int:
         return Code.BAD_ARGUMENTS
     if pending.lease(number) is not None:
         raise errors.LEASE_EXISTS
-    create_lease(pending, number, request.ttl_s)
+    if (over_quota := lease_error(pending)) is not None:
+        raise over_quota
+    create_lease(pending, number, request.ttl_s, pending.lease_owner)
     key = keys.session(number)
     pending.put(key, session_value(request.timeout_ms, request.secret), number, pending.newest(key))
     return 0
@@ -150,7 +165,7 @@ def _move(pending: PendingState, keys: Keys, request: MoveSession) -> int:
     if request.ttl_s not in (0, lease.ttl_s):
         # The leader sets a deadline only for a new lease. The session key stays attached.
         delete_lease(pending, number)
-        create_lease(pending, number, request.ttl_s)
+        create_lease(pending, number, request.ttl_s, lease.owner)
     value = session_value(request.timeout_ms or session.timeout_ms, session.secret)
     pending.put(key, value, number, version)
     return 0

@@ -13,6 +13,7 @@ from typing import Final, cast
 
 from kvstore.store.statemachine.features import ZOOKEEPER_SECURITY
 from kvstore.store.statemachine.jobs import Job
+from kvstore.store.statemachine.quotas.enforcement import Growth
 from kvstore.store.statemachine.reads.key_listing import live_keys
 from kvstore.store.statemachine.tables import Version
 from kvstore.store.statemachine.write_txn import PendingState
@@ -167,6 +168,23 @@ class TreeTransaction:
             self._remove(path, node)
         else:
             self._writes.append((index_key, None, None))
+
+    @property
+    def has_quotas(self) -> bool:
+        """Whether any prefix or namespace has a quota."""
+        return self._pending.state.quotas.limits_keys
+
+    def exceeds_quota(self) -> Job[bool]:
+        """Returns whether storing the changes would exceed a quota."""
+        growth = Growth(self._pending)
+        for key, value, _ in self._writes:
+            growth.write(key, 0 if value is None else len(key) + len(value))
+            if growth.must_yield():
+                yield
+        for path, exists in self._changed_counters.items():
+            key = self._keys_of(path).counters
+            growth.write(key, len(key) + len(counters_value(self._counters[path])) if exists else 0)
+        return growth.error() is not None
 
     def store(self) -> Job[None]:
         """Writes the changes to the store."""
