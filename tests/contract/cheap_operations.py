@@ -20,7 +20,7 @@ REASONS: Final = {
         *_rpcs("Election", "Proclaim Resign"),
         *_rpcs("Registry", "Register Heartbeat Deregister SetStatus Ack EndGuard SetSettings"),
         *_rpcs("Registry", "CreateNamespace DeleteNamespace ConvertChecks"),
-        *_rpcs("Tokens", "Create Revoke"),
+        *_rpcs("Tokens", "Create Rotate Revoke"),
         *_rpcs("Secrets", "Put"),
         *_rpcs("Identity", "Sign"),
         *_rpcs("Auth", "Authenticate UserChangePassword"),
@@ -70,6 +70,7 @@ REASONS: Final = {
     ],
     "It removes or changes many records in slices, once: a repeated request finds nothing to do.": [
         *_rpcs("KV", "Compact"),
+        *_rpcs("LeaseOwners", "RevokeLeases"),
         *_rpcs("Registry", "Drain"),
         *_of("consul", "DELETE kv/, PUT session/destroy/, PUT catalog/deregister"),
         *_of("ui", "DELETE /keys/{key}"),
@@ -97,6 +98,8 @@ REASONS: Final = {
         *_rpcs("Maintenance", "MoveLeader Downgrade"),
         *_rpcs("Auth", "AuthEnable AuthDisable UserAdd UserDelete UserGrantRole UserRevokeRole"),
         *_rpcs("Auth", "RoleAdd RoleDelete RoleGrantPermission RoleRevokePermission"),
+        *_rpcs("Roles", "GrantNamespace RevokeNamespace"),
+        *_rpcs("Quotas", "SetQuotas RemoveQuota"),
         *_rpcs("Secrets", "Reseal"),
         *_rpcs("Identity", "Rotate"),
         *_rpcs("Diagnostics", "Report"),
@@ -110,6 +113,7 @@ REASONS: Final = {
         *_of("consul", "PUT acl/token, PUT acl/token/, DELETE acl/token/"),
     ],
     "It lists configuration. The response is charged once it is built, as limits.md says.": [
+        *_rpcs("Quotas", "ListQuotas"),
         *_rpcs("Auth", "UserGet UserList RoleGet RoleList"),
         *_rpcs("Tokens", "List"),
         *_rpcs("Secrets", "List"),

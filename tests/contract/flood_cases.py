@@ -190,6 +190,16 @@ def list_leases(c: FloodClient) -> int:
     return c.rpc("Lease/LeaseLeases")
 
 
+@flood("grpc LeaseOwners/ListLeases", on=leases, quick=False)
+def list_leases_with_owners(c: FloodClient) -> int:
+    return c.rpc("LeaseOwners/ListLeases")
+
+
+@flood("grpc Quotas/GetUsage", on=leases, quick=False)
+def report_usage(c: FloodClient) -> int:
+    return c.rpc("Quotas/GetUsage")
+
+
 @flood("grpc Election/Leader", on=values)
 def find_leader(c: FloodClient) -> int:
     return c.rpc("Election/Leader", name=b"values")

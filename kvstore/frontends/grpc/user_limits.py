@@ -19,7 +19,7 @@ _ESSENTIAL_METHODS: Final = frozenset(
     (
         *("Delete", "DeleteNamespace", "DeleteRange", "Deregister", "Resign", "Unlock"),
         *("LeaseRevoke", "RevokeLeases", "Ack", "Drain", "Heartbeat", "SetStatus"),
-        *("GetUsage", "ListLeases", "ListQuotas", "RemoveQuota", "SetQuotas"),
+        *("GetUsage", "ListQuotas", "RemoveQuota", "SetQuotas"),
     )
 )
 """The methods of any service that no rate limit delays: those that delete, renew or report health,

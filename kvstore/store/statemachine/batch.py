@@ -27,7 +27,7 @@ from kvstore.store.statemachine.command import (
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.leases import create_lease, delete_lease, has_keys, is_only_key
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S, SLICE_BATCH
-from kvstore.store.statemachine.quotas.enforcement import lease_error, put_error
+from kvstore.store.statemachine.quotas.enforcement import lease_error, lease_owner, put_error
 from kvstore.store.statemachine.tables import Version
 from kvstore.store.statemachine.write_txn import PendingState
 
@@ -122,7 +122,7 @@ def _quota_error(
 def _replaces_own_lease(pending: PendingState, key: bytes, before: Version | None) -> bool:
     """Returns whether a key is the only one of a lease of the current user."""
     lease = None if before is None else pending.lease(before.lease)
-    if lease is None or lease.owner != pending.lease_owner:
+    if lease is None or lease.owner != lease_owner(pending):
         return False
     return is_only_key(pending.txn, lease.id, key)
 
@@ -161,7 +161,7 @@ def _change(pending: PendingState, item: BatchItem, before: Version | None, min_
         return
     else:
         if action == _PUT_NEW_LEASE:
-            create_lease(pending, item.lease, max(item.ttl_s, min_ttl_s), pending.lease_owner)
+            create_lease(pending, item.lease, max(item.ttl_s, min_ttl_s), lease_owner(pending))
         pending.put(item.key, item.value, item.lease, before)
         if action == _PUT_LEASE:
             return

@@ -25,7 +25,7 @@ from kvstore.store.statemachine.consul.locks import RESTORED_SESSION_TTL_S, Held
 from kvstore.store.statemachine.features import LOCK_DELAYS, TEAMS
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S, SLICE_DELETES, SLICE_RECORDS
-from kvstore.store.statemachine.quotas.enforcement import lease_error
+from kvstore.store.statemachine.quotas.enforcement import lease_error, lease_owner
 from kvstore.store.statemachine.tables import LEASE_KEYS, LEASES, lease_id, ordered_key, prefix_end
 from kvstore.store.statemachine.write_txn import Lease, PendingState
 from kvstore.store.storage.errors import StoreCorruptError
@@ -141,7 +141,7 @@ def grant(pending: PendingState, request: LeaseGrantRequest, min_ttl_s: int) -> 
         raise errors.LEASE_EXISTS
     if (over_quota := lease_error(pending)) is not None:
         raise over_quota
-    lease = create_lease(pending, request.ID, max(request.TTL, min_ttl_s), pending.lease_owner)
+    lease = create_lease(pending, request.ID, max(request.TTL, min_ttl_s), lease_owner(pending))
     return int_field(_GRANT_ID_FIELD, lease.id) + int_field(_GRANT_TTL_FIELD, lease.ttl_s)
 
 

@@ -17,13 +17,12 @@ from typing import Final, NamedTuple
 
 from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.statemachine.auth.permissions import UserPermissions
-from kvstore.store.statemachine.auth.principal import MEMBER, user_of
+from kvstore.store.statemachine.auth.principal import MEMBER
 from kvstore.store.statemachine.auth.state import EMPTY as NO_USERS
 from kvstore.store.statemachine.auth.state import AuthState
 from kvstore.store.statemachine.change_journal import EMPTY, ChangeCause, Journal, JournalExtent
 from kvstore.store.statemachine.compaction.dead_ranges import DeadRanges
 from kvstore.store.statemachine.config import StateMachineConfig
-from kvstore.store.statemachine.features import TEAMS
 from kvstore.store.statemachine.incarnation import NEVER_RESTORED, Incarnation
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import (
@@ -346,12 +345,6 @@ class PendingState:
         return max(old_bytes, 0)
 
     # Leases
-
-    @property
-    def lease_owner(self) -> str:
-        """The owner of the leases that the current entry grants."""
-        has_user = self.auth_enabled and bool(self.principal) and TEAMS in self.state.features
-        return user_of(self.principal) if has_user else ""
 
     def leases_owned_by(self, owner: str) -> int:
         """Returns the number of a user's leases."""

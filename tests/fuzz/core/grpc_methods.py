@@ -27,7 +27,9 @@ from kvstore.pb import (
     health_pb2,
     identity_pb2,
     pool,
+    quotas_pb2,
     reflection_pb2,
+    roles_pb2,
     rpc_pb2,
     secrets_pb2,
     tokens_pb2,
@@ -250,6 +252,7 @@ def _assert_ok(error: EtcdError | None) -> None:
 
 # ---- Requests ----
 
+_SUBJECT = {"kind": "PREFIX", "name": b"fuzzed/"}
 _AUTH = "/etcdserverpb.Auth/"
 _Range = rpc_pb2.RangeRequest
 _Compare = rpc_pb2.Compare
@@ -367,6 +370,27 @@ def requests() -> dict[str, Sequence[Any]]:
         },
         "/kvstore.auth.v1.Tokens/Create": (tokens_pb2.CreateTokenRequest(name="t", user="al"),),
         "/kvstore.auth.v1.Tokens/Revoke": (tokens_pb2.RevokeTokenRequest(name="t"),),
+        "/kvstore.auth.v1.Tokens/Rotate": (tokens_pb2.RotateTokenRequest(name="t", grace_s=60),),
+        "/kvstore.auth.v1.Roles/GrantNamespace": (
+            roles_pb2.GrantNamespaceRequest(role="r", namespace="n", writable=True),
+        ),
+        "/kvstore.auth.v1.Roles/RevokeNamespace": (
+            roles_pb2.RevokeNamespaceRequest(role="r", namespace="n"),
+        ),
+        "/kvstore.quotas.v1.Quotas/SetQuotas": (
+            quotas_pb2.SetQuotasRequest(quotas=[{"subject": _SUBJECT, "limits": {"keys": 9}}]),
+        ),
+        "/kvstore.quotas.v1.Quotas/RemoveQuota": (quotas_pb2.RemoveQuotaRequest(subject=_SUBJECT),),
+        "/kvstore.quotas.v1.Quotas/GetUsage": (
+            quotas_pb2.GetUsageRequest(),
+            quotas_pb2.GetUsageRequest(subject=_SUBJECT),
+        ),
+        "/kvstore.quotas.v1.LeaseOwners/ListLeases": (
+            quotas_pb2.ListLeasesRequest(owner="", only_unused=True),
+        ),
+        "/kvstore.quotas.v1.LeaseOwners/RevokeLeases": (
+            quotas_pb2.RevokeLeasesRequest(IDs=[1, 2], only_unused=True),
+        ),
         "/kvstore.secrets.v1.Secrets/Put": (secrets_pb2.PutSecretRequest(name="s", text=b"t"),),
         "/kvstore.secrets.v1.Secrets/Get": (
             secrets_pb2.GetSecretRequest(name="s"),
@@ -408,6 +432,9 @@ _NEVER_ACCEPT = (
     _AUTH + "AuthEnable",
     _AUTH + "Authenticate",
     "/kvstore.auth.v1.Tokens/Revoke",
+    "/kvstore.auth.v1.Tokens/Rotate",
+    "/kvstore.auth.v1.Roles/RevokeNamespace",
+    "/kvstore.quotas.v1.Quotas/RemoveQuota",
     "/etcdserverpb.Cluster/MemberPromote",
     "/etcdserverpb.Maintenance/Downgrade",
     "/kvstore.consul.v1.Consul/ImportAcl",

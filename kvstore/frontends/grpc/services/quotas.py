@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
+from weakref import WeakValueDictionary
 
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.grpc.call import Call
@@ -35,6 +37,8 @@ class QuotaService(GrpcService):
     def __init__(self, registry: RegistryService, interceptors: Interceptors) -> None:
         super().__init__(registry.member, interceptors)
         self._registry = registry
+        self._reporting: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """A report can count many keys and no rate limit applies, so a user gets one at a time."""
 
     @rpc("SetQuotas")
     async def set_quotas(self, request: pb.SetQuotasRequest, call: Call) -> pb.SetQuotasResponse:
@@ -79,7 +83,9 @@ class QuotaService(GrpcService):
             is_skipped = is_uncounted and request.skip_namespaces_without_quota
             return only in (None, subject) and not is_skipped and is_visible(subject)
 
-        rows, missing = await self._registry.usage.rows(is_wanted, only)
+        user = "" if call.principal is None else call.principal.user
+        async with self._reporting.setdefault(user, asyncio.Lock()):
+            rows, missing = await self._registry.usage.rows(is_wanted, only)
         if only is not None and not rows:
             raise self._not_reported(only, call)
         return pb.GetUsageResponse(usage=map(_usage_message, rows), missing_members=missing)

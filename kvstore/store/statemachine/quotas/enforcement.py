@@ -12,6 +12,8 @@ from typing import Final
 
 from kvstore.errors import QUOTA_EXCEEDED, Code, EtcdError
 from kvstore.store.statemachine.auth.permissions import KeyRanges
+from kvstore.store.statemachine.auth.principal import user_of
+from kvstore.store.statemachine.features import TEAMS
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import SLICE_BYTES, SLICE_VALUES
 from kvstore.store.statemachine.mvcc import walk
@@ -121,10 +123,16 @@ def put_error(pending: PendingState, key: bytes, value_bytes: int) -> EtcdError 
     return growth.error()
 
 
+def lease_owner(pending: PendingState) -> str:
+    """Returns the owner of the leases that the current entry grants."""
+    has_user = pending.auth_enabled and bool(pending.principal) and TEAMS in pending.state.features
+    return user_of(pending.principal) if has_user else ""
+
+
 def lease_error(pending: PendingState) -> EtcdError | None:
     """Returns the error if the current user may not own another lease, or None."""
     quotas, auth = pending.state.quotas, pending.state.auth
-    if not quotas.limits_leases or not (owner := pending.lease_owner):
+    if not quotas.limits_leases or not (owner := lease_owner(pending)):
         return None
     for subject in quotas.subjects_of_user(auth, owner):
         limit = quotas.limits[subject].leases

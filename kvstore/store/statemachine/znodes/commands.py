@@ -13,7 +13,7 @@ from kvstore.pb.rpc_pb2 import AlarmType
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.leases import create_lease, delete_lease, has_keys
 from kvstore.store.statemachine.limits import LEASE_TTL_MAX_S
-from kvstore.store.statemachine.quotas.enforcement import lease_error
+from kvstore.store.statemachine.quotas.enforcement import lease_error, lease_owner
 from kvstore.store.statemachine.reads.key_listing import live_keys
 from kvstore.store.statemachine.write_txn import PendingState
 from kvstore.store.statemachine.znodes.paths import Keys, decoded_path, range_end_of, shared_keys
@@ -147,7 +147,7 @@ def _open(pending: PendingState, keys: Keys, request: OpenSession) -> int:
         raise errors.LEASE_EXISTS
     if (over_quota := lease_error(pending)) is not None:
         raise over_quota
-    create_lease(pending, number, request.ttl_s, pending.lease_owner)
+    create_lease(pending, number, request.ttl_s, lease_owner(pending))
     key = keys.session(number)
     pending.put(key, session_value(request.timeout_ms, request.secret), number, pending.newest(key))
     return 0

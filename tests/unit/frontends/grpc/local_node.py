@@ -19,6 +19,8 @@ from kvstore.errors import EtcdError
 from kvstore.frontends.grpc.call import Call
 from kvstore.pb import rpc_pb2
 from kvstore.store.member.callbacks import Done, awaited
+from kvstore.store.member.clients.user_accounts import UserAccounts
+from kvstore.store.member.clients.work_account import WorkAccount
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.data.backups import Pack
 from kvstore.store.member.leases.calls import LeaseCalls
@@ -160,6 +162,8 @@ class LocalNode:
         self.metrics = Metrics()
         self.peer_rpc = SimpleNamespace(call=AsyncMock(return_value=None))
         self.users = LocalUsers(self)
+        self.accounts = UserAccounts(lambda: self.machine, self.clock)
+        self.work = WorkAccount(self.clock, 5.0)
         self.features = SimpleNamespace(
             demand=self.users._allow,
             has_member_before_1_1=AsyncMock(return_value=False),
@@ -211,6 +215,7 @@ class LocalNode:
         principal: Principal | None = None,
         term: int = 0,
         estimate: object = None,
+        peer: str = "",
     ) -> None:
         if self.held_writes is not None:
             self.held_writes.append(lambda: self._write(kind, payload, done, principal))

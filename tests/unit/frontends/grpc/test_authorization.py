@@ -20,6 +20,7 @@ from kvstore.pb import (
     gateway_pb2,
     identity_pb2,
     mesh_pb2,
+    quotas_pb2,
     registry_pb2,
     rpc_pb2,
     secrets_pb2,
@@ -78,6 +79,12 @@ EXAMPLES: Final[dict[str, Any]] = {
     "RoleRevokePermission": rpc_pb2.AuthRoleRevokePermissionRequest(role="x", key=b"k"),
     "Create": tokens_pb2.CreateTokenRequest(name="root"),
     "Revoke": tokens_pb2.RevokeTokenRequest(name="root"),
+    "Tokens.Rotate": tokens_pb2.RotateTokenRequest(name="root"),
+    "Tokens.List": tokens_pb2.ListTokensRequest(),
+    "ListQuotas": quotas_pb2.ListQuotasRequest(),
+    "Quotas.GetUsage": quotas_pb2.GetUsageRequest(subject={"kind": "USER", "name": b"root"}),
+    "ListLeases": quotas_pb2.ListLeasesRequest(owner="root"),
+    "RevokeLeases": quotas_pb2.RevokeLeasesRequest(IDs=[7]),
     "Secrets.Put": secrets_pb2.PutSecretRequest(name="s"),
     "Secrets.Get": secrets_pb2.GetSecretRequest(name="s"),
     "Secrets.List": secrets_pb2.ListSecretsRequest(),
@@ -128,7 +135,7 @@ EXAMPLES: Final[dict[str, Any]] = {
     "Gateway.Apply": gateway_pb2.ApplyRequest(plans=[gateway_pb2.Plan(name="q", per_day=1)]),
     "GetUsage": gateway_pb2.GetUsageRequest(),
 }
-FOR_EVERY_USER: Final = ("LeaseGrant",)
+FOR_EVERY_USER: Final = ("Lease/LeaseGrant", "Tokens/List", "Quotas/ListQuotas")
 LAST: Final = ("AuthDisable",)
 
 EMPTY, DENIED, BAD = "user name is empty", "permission denied", "invalid auth token"
@@ -189,7 +196,7 @@ def expected(method: Method) -> tuple[tuple[int, str], tuple[int, str], tuple[in
             return (3, EMPTY), free, (16, BAD)
         case AccessRule.RECIPE:
             return (2, EMPTY), (2, DENIED), (2, BAD)
-    user = free if method.name in FOR_EVERY_USER else (7, DENIED)
+    user = free if method.path.endswith(FOR_EVERY_USER) else (7, DENIED)
     return (3, EMPTY), user, (16, BAD)
 
 

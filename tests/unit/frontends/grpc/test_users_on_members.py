@@ -24,6 +24,8 @@ from kvstore.frontends.grpc.authorization import RULES, AccessRule
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.frontends.grpc.services.auth import PasswordLogin
 from kvstore.pb import diagnostics_pb2, rpc_pb2, tokens_pb2
+from kvstore.registry.registry import Registry
+from kvstore.registry.service import RegistryService
 from kvstore.security.settings import LoginConfig
 from kvstore.store.member.callbacks import awaited
 from kvstore.store.member.data.restore import restore
@@ -372,7 +374,10 @@ async def test_stalled_member_that_knows_no_user_changes_nothing(tmp_path: Path)
         late, other = (node for node in nodes.by_name.values() if node is not leader)
         await late.linearize()
         runtime_of(late).core.rounds._timeout_s = 0.2
-        async with serving(late) as address, grpc.aio.insecure_channel(address) as channel:
+        async with (
+            serving(late, Registry(late).service) as address,
+            grpc.aio.insecure_channel(address) as channel,
+        ):
             await channel.channel_ready()
             runtime_of(late).core.applier.pause()
             await add(leader, Frontend(leader), "root", "root")
@@ -418,8 +423,8 @@ async def test_stalled_member_reports_diagnostics_until_it_learns_of_authenticat
 
 
 @asynccontextmanager
-async def serving(node: Member) -> AsyncIterator[str]:
-    front = transport(build_api(node, None, CONFIG).table)
+async def serving(node: Member, registry: RegistryService | None = None) -> AsyncIterator[str]:
+    front = transport(build_api(node, registry, CONFIG).table)
     (address,) = await front.listen("127.0.0.1:0")
     await front.start()
     try:

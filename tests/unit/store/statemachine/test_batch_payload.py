@@ -41,7 +41,7 @@ def test_an_item_needs_exactly_its_fields_and_types() -> None:
 
 
 def test_outcomes_are_read_as_they_were_written() -> None:
-    outcomes = read_outcomes(outcomes_body([(failure, 7) for failure in BatchFailure]))
+    outcomes = read_outcomes(outcomes_body([(failure, 7, "") for failure in BatchFailure]))
     for outcome, failure in zip(outcomes, BatchFailure, strict=True):
         assert outcome.failure is failure
         assert outcome.revision == 7

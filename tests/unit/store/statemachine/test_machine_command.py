@@ -64,6 +64,7 @@ def test_command_kind_numbers_are_stable() -> None:
         ("AS_USER", 20),
         ("AUTH_CHANGE", 21),
         ("LOGIN", 22),
+        ("QUOTAS", 23),
         ("BATCH", 40),
         ("RESERVE_BATCH", 41),
         ("TRIM_JOURNAL", 42),
@@ -88,7 +89,7 @@ def test_batches_and_outcomes_round_trip() -> None:
         BatchItem(b"\xff", ANY_REVISION, BatchAction.DELETE),
     ]
     assert read_batch(batch_payload(5, 2, items)) == (5, 2, items)
-    outcomes = [(BatchFailure.NONE, 9), (BatchFailure.CONFLICT, 0)]
+    outcomes = [(BatchFailure.NONE, 9, ""), (BatchFailure.OVER_QUOTA, 0, "why")]
     assert read_outcomes(outcomes_body(outcomes)) == outcomes
     for damaged in ([1, 2, [3]], [1, 2, [[b"a"]]], [1, 2, 3], [1, 2]):
         with pytest.raises(CommandError):

@@ -63,7 +63,7 @@ def test_large_batch_is_applied_in_slices_and_atomically(bench: Bench) -> None:
     assert bench.machine.revision == 2
     assert sorted(bench.machine.leases) == list(range(1, 1001)) == sorted(batch.granted)
     outcomes = read_outcomes(batch.results[0].body)
-    assert outcomes == [(BatchFailure.NONE, 2)] * 1000
+    assert outcomes == [(BatchFailure.NONE, 2, "")] * 1000
     with bench.machine.view() as view:
         records = journal_since(view, 0, 2000)
     assert [(record.revision, record.sub) for record in records] == [(2, n) for n in range(1000)]
