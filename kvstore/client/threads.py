@@ -77,16 +77,20 @@ def _close(channel: Any) -> None:
 class StreamClosedError(grpc.RpcError):  # type: ignore[misc]
     """The final status of a stream. Unlike grpcio's error, it does not reference the call."""
 
-    def __init__(self, code: Any, details: str | None) -> None:
+    def __init__(self, code: Any, details: str | None, trailing_metadata: Any = None) -> None:
         super().__init__(details)
         self._code = code
         self._details = details
+        self._trailing_metadata = trailing_metadata
 
     def code(self) -> Any:
         return self._code
 
     def details(self) -> str | None:
         return self._details
+
+    def trailing_metadata(self) -> Any:
+        return self._trailing_metadata
 
 
 class Stream(Iterator[Any]):
@@ -112,7 +116,9 @@ class Stream(Iterator[Any]):
         try:
             return next(call)
         except grpc.RpcError as failure:
-            error = StreamClosedError(failure.code(), failure.details())
+            error = StreamClosedError(
+                failure.code(), failure.details(), failure.trailing_metadata()
+            )
             # The exception is the call itself. Break the reference cycle through its traceback.
             failure.__traceback__ = None
         self._call = call = None

@@ -33,6 +33,9 @@ class FakeCall(grpc.RpcError):
     def details(self) -> str:
         return "gone"
 
+    def trailing_metadata(self) -> tuple[tuple[str, str], ...]:
+        return ()
+
     def cancel(self) -> None:
         self.canceled += 1
 
