@@ -56,12 +56,20 @@ def delete(name: str, *, timeout: float | None = None) -> Unary[DeleteResult]:
     return delete_key(_PREFIX + name, timeout=timeout)
 
 
-def secrets(*, timeout: float | None = None) -> Unary[Mapping[str, str]]:
-    """Lists the secrets, as a mapping from each name to the ID of its encryption key."""
+def secrets(*, prefix: str = "", timeout: float | None = None) -> Unary[Mapping[str, str]]:
+    """Lists the readable secrets, as a mapping from each name to the ID of its encryption key.
+
+    Args:
+        prefix: List only the names that start with this, such as `"shop/"` for a namespace.
+        timeout: Timeout in seconds.
+    """
     return Unary.of(
-        pb.ListSecretsRequest(),
+        pb.ListSecretsRequest(prefix=prefix),
         Effect.READ,
-        lambda response: {each.name: each.key for each in response.secrets},
+        # Older members ignore the prefix.
+        lambda response: {
+            each.name: each.key for each in response.secrets if each.name.startswith(prefix)
+        },
         timeout,
     )
 

@@ -521,7 +521,7 @@ class WatchRequest(_message.Message):
     def __init__(self, service: _Optional[_Union[ServiceName, _Mapping]] = ..., selection: _Optional[_Union[Selection, _Mapping]] = ..., after_revision: _Optional[int] = ..., subscriber_id: _Optional[str] = ...) -> None: ...
 
 class WatchResponse(_message.Message):
-    __slots__ = ("header", "is_snapshot", "snapshot", "events", "revision", "is_progress", "guard", "has_unknown_removals", "unselected")
+    __slots__ = ("header", "is_snapshot", "snapshot", "events", "revision", "is_progress", "guard", "has_unknown_removals", "unselected", "is_filtered")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     IS_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
@@ -531,6 +531,7 @@ class WatchResponse(_message.Message):
     GUARD_FIELD_NUMBER: _ClassVar[int]
     HAS_UNKNOWN_REMOVALS_FIELD_NUMBER: _ClassVar[int]
     UNSELECTED_FIELD_NUMBER: _ClassVar[int]
+    IS_FILTERED_FIELD_NUMBER: _ClassVar[int]
     header: Header
     is_snapshot: bool
     snapshot: _containers.RepeatedCompositeFieldContainer[Instance]
@@ -540,7 +541,8 @@ class WatchResponse(_message.Message):
     guard: SelfPreservationState
     has_unknown_removals: bool
     unselected: _containers.RepeatedCompositeFieldContainer[InstanceName]
-    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., is_snapshot: _Optional[bool] = ..., snapshot: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[InstanceEvent, _Mapping]]] = ..., revision: _Optional[int] = ..., is_progress: _Optional[bool] = ..., guard: _Optional[_Union[SelfPreservationState, _Mapping]] = ..., has_unknown_removals: _Optional[bool] = ..., unselected: _Optional[_Iterable[_Union[InstanceName, _Mapping]]] = ...) -> None: ...
+    is_filtered: bool
+    def __init__(self, header: _Optional[_Union[Header, _Mapping]] = ..., is_snapshot: _Optional[bool] = ..., snapshot: _Optional[_Iterable[_Union[Instance, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[InstanceEvent, _Mapping]]] = ..., revision: _Optional[int] = ..., is_progress: _Optional[bool] = ..., guard: _Optional[_Union[SelfPreservationState, _Mapping]] = ..., has_unknown_removals: _Optional[bool] = ..., unselected: _Optional[_Iterable[_Union[InstanceName, _Mapping]]] = ..., is_filtered: _Optional[bool] = ...) -> None: ...
 
 class InstanceEvent(_message.Message):
     __slots__ = ("event", "reason", "revision", "instance", "left", "time_ms")

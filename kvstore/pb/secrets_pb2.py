@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\rsecrets.proto\x12\x12kvstore.secrets.v1\".\n\x10PutSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\x0c\"\x13\n\x11PutSecretResponse\" \n\x10GetSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"!\n\x11GetSecretResponse\x12\x0c\n\x04text\x18\x01 \x01(\x0c\"\x14\n\x12ListSecretsRequest\"#\n\x06Secret\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\"V\n\x13ListSecretsResponse\x12+\n\x07secrets\x18\x01 \x03(\x0b\x32\x1a.kvstore.secrets.v1.Secret\x12\x12\n\nnewest_key\x18\x02 \x01(\t\"\x0f\n\rResealRequest\"6\n\x0eResealResponse\x12\x10\n\x08resealed\x18\x01 \x01(\x03\x12\x12\n\nnewest_key\x18\x02 \x01(\t2\xdb\x02\n\x07Secrets\x12R\n\x03Put\x12$.kvstore.secrets.v1.PutSecretRequest\x1a%.kvstore.secrets.v1.PutSecretResponse\x12R\n\x03Get\x12$.kvstore.secrets.v1.GetSecretRequest\x1a%.kvstore.secrets.v1.GetSecretResponse\x12W\n\x04List\x12&.kvstore.secrets.v1.ListSecretsRequest\x1a\'.kvstore.secrets.v1.ListSecretsResponse\x12O\n\x06Reseal\x12!.kvstore.secrets.v1.ResealRequest\x1a\".kvstore.secrets.v1.ResealResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\rsecrets.proto\x12\x12kvstore.secrets.v1\".\n\x10PutSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\x0c\"\x13\n\x11PutSecretResponse\" \n\x10GetSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"!\n\x11GetSecretResponse\x12\x0c\n\x04text\x18\x01 \x01(\x0c\"$\n\x12ListSecretsRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\"#\n\x06Secret\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\"V\n\x13ListSecretsResponse\x12+\n\x07secrets\x18\x01 \x03(\x0b\x32\x1a.kvstore.secrets.v1.Secret\x12\x12\n\nnewest_key\x18\x02 \x01(\t\"\x0f\n\rResealRequest\"6\n\x0eResealResponse\x12\x10\n\x08resealed\x18\x01 \x01(\x03\x12\x12\n\nnewest_key\x18\x02 \x01(\t2\xdb\x02\n\x07Secrets\x12R\n\x03Put\x12$.kvstore.secrets.v1.PutSecretRequest\x1a%.kvstore.secrets.v1.PutSecretResponse\x12R\n\x03Get\x12$.kvstore.secrets.v1.GetSecretRequest\x1a%.kvstore.secrets.v1.GetSecretResponse\x12W\n\x04List\x12&.kvstore.secrets.v1.ListSecretsRequest\x1a\'.kvstore.secrets.v1.ListSecretsResponse\x12O\n\x06Reseal\x12!.kvstore.secrets.v1.ResealRequest\x1a\".kvstore.secrets.v1.ResealResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -31,15 +31,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETSECRETRESPONSE']._serialized_start=140
   _globals['_GETSECRETRESPONSE']._serialized_end=173
   _globals['_LISTSECRETSREQUEST']._serialized_start=175
-  _globals['_LISTSECRETSREQUEST']._serialized_end=195
-  _globals['_SECRET']._serialized_start=197
-  _globals['_SECRET']._serialized_end=232
-  _globals['_LISTSECRETSRESPONSE']._serialized_start=234
-  _globals['_LISTSECRETSRESPONSE']._serialized_end=320
-  _globals['_RESEALREQUEST']._serialized_start=322
-  _globals['_RESEALREQUEST']._serialized_end=337
-  _globals['_RESEALRESPONSE']._serialized_start=339
-  _globals['_RESEALRESPONSE']._serialized_end=393
-  _globals['_SECRETS']._serialized_start=396
-  _globals['_SECRETS']._serialized_end=743
+  _globals['_LISTSECRETSREQUEST']._serialized_end=211
+  _globals['_SECRET']._serialized_start=213
+  _globals['_SECRET']._serialized_end=248
+  _globals['_LISTSECRETSRESPONSE']._serialized_start=250
+  _globals['_LISTSECRETSRESPONSE']._serialized_end=336
+  _globals['_RESEALREQUEST']._serialized_start=338
+  _globals['_RESEALREQUEST']._serialized_end=353
+  _globals['_RESEALRESPONSE']._serialized_start=355
+  _globals['_RESEALRESPONSE']._serialized_end=409
+  _globals['_SECRETS']._serialized_start=412
+  _globals['_SECRETS']._serialized_end=759
 # @@protoc_insertion_point(module_scope)

@@ -61,3 +61,10 @@ def may_read(permissions: UserPermissions | None, service: ServiceName) -> bool:
         return True
     prefix = service_prefix(service)
     return permissions.readable.covers(prefix, prefix[:-1] + b"0")  # "0" is the byte after "/"
+
+
+def permit_service(permissions: UserPermissions | None, service: ServiceName) -> None:
+    """Raises unless `may_read` is true."""
+    if permissions is not None:
+        prefix = service_prefix(service)
+        permissions.read(prefix, prefix[:-1] + b"0")

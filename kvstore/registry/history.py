@@ -32,6 +32,7 @@ from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.registry.catalog_entries import CatalogEntry, Delta, recorded_reason
 from kvstore.registry.health.secrets import encrypt_checks
 from kvstore.registry.limits import CLOCK_STEP_S, HISTORY_SLICE_RECORDS, RESPONSE_COPIES
+from kvstore.registry.visibility import ServiceFilter
 from kvstore.store.member.reads.metered_read import read_metered
 from kvstore.store.statemachine import DELETE, Job, JournalRecord, StateView
 from kvstore.store.statemachine.incarnation import is_lost
@@ -182,9 +183,10 @@ class History:
         until: int | None = None,
         limit: int = 1_000,
         newest_first: bool = False,
+        visible: ServiceFilter | None = None,
     ) -> list[HistoryEvent]:
         """Returns the events with `revision` <= r < `until` for an instance, a service, a namespace
-        (a string) or everything (None).
+        (a string) or everything (None). Services that are not `visible` are omitted.
 
         A `revision` of 0 means the start of the journal. A revision before that start is rejected.
         """
@@ -200,7 +202,7 @@ class History:
             count = 0
             records = yield from self._records(view, of, revision, until, newest_first)
             for at, record in enumerate(records, 1):
-                if record is not None and _instance_name(record.key) is not None:
+                if record is not None and _is_visible_instance(record.key, visible):
                     count += 1
                     if view.may_keep(len(record.value)):
                         found.append(record)
@@ -220,9 +222,11 @@ class History:
             self._member.kv, reading, copies=RESPONSE_COPIES, linearizable=False
         )
 
-    async def removals(self, of: HistoryScope, after: int, until: int) -> Removals:
+    async def removals(
+        self, of: HistoryScope, after: int, until: int, visible: ServiceFilter | None = None
+    ) -> Removals:
         """Returns the removals up to revision `until` of the instances that existed at revision
-        `after`, as far as the journal still has them.
+        `after`, as far as the journal still has them and their services are `visible`.
 
         If `after` is compacted, the result can include instances that clients put after it. If a
         restore has skipped it, any instance may have existed, so the result has all later removals.
@@ -239,6 +243,8 @@ class History:
                 if at % _DECODED_SLICE_RECORDS == 0:
                     yield
                 if record is None or record.key in found or not _is_of(record.key, prefix, of):
+                    continue
+                if visible is not None and not _is_visible_instance(record.key, visible):
                     continue
                 if record.op != DELETE:
                     if is_compacted and recorded_reason(record) == REGISTERED:
@@ -540,6 +546,11 @@ def _instance_name(key: bytes) -> InstanceName | None:
         return split_key(key)
     except ValidationError:
         return None
+
+
+def _is_visible_instance(key: bytes, visible: ServiceFilter | None) -> bool:
+    name = _instance_name(key)
+    return name is not None and (visible is None or visible.includes(name.of))
 
 
 def _replaced_unknown_value(view: StateView, put: JournalRecord) -> bool:

@@ -17,6 +17,7 @@ from kvstore.model.routability import StandbyRule, routable
 from kvstore.registry.catalog import Catalog, CatalogEntry, SelfPreservationRecord
 from kvstore.registry.limits import READING_SLICE_INSTANCES
 from kvstore.registry.selection import Selection
+from kvstore.registry.visibility import ServiceFilter
 
 
 class LookupResult(NamedTuple):
@@ -96,10 +97,14 @@ async def read_service(catalog: Catalog, name: ServiceName, selection: Selection
     )
 
 
-async def summarize(catalog: Catalog, namespace: str, prefix: str) -> list[Summary]:
+async def summarize(
+    catalog: Catalog, namespace: str, prefix: str, visible: ServiceFilter | None = None
+) -> list[Summary]:
     """Returns summaries of the matching services as of the call, sorted by name."""
     await catalog.wait_ready()
     names, records = catalog.service_names(namespace, prefix), catalog.self_preservation
+    if visible is not None:
+        names = [name for name in names if visible.includes(name)]
     summaries: list[Any] = [catalog.services[name].summary for name in names]
     outdated = [
         (at, catalog.services[name], catalog.entries(name), records.get(name))

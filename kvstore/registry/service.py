@@ -68,6 +68,7 @@ from kvstore.registry.lifecycle import (
 from kvstore.registry.lookups import LookupResult, Summary, read_service, summarize
 from kvstore.registry.ownership import Owner, is_foreign, superseded, token_of, with_token
 from kvstore.registry.selection import HEALTHY, Selection
+from kvstore.registry.visibility import ServiceFilter
 from kvstore.registry.watch.subscribers import AckResult, AckTracker
 from kvstore.registry.watch.watching import WatchManager
 from kvstore.registry.write_path import ConflictError
@@ -551,11 +552,13 @@ class RegistryService:
             await self._writer.catch_up()
         await self.require_known_namespace(service.namespace)
 
-    async def services(self, namespace: str = "", prefix: str = "") -> list[Summary]:
-        """Returns the services in a namespace, or in all if it is empty, sorted by name."""
+    async def services(
+        self, namespace: str = "", prefix: str = "", visible: ServiceFilter | None = None
+    ) -> list[Summary]:
+        """Returns the `visible` services, sorted by name, of a namespace or of all for ""."""
         if namespace:
             await self.require_known_namespace(namespace)
-        return await summarize(self.catalog, namespace, prefix)
+        return await summarize(self.catalog, namespace, prefix, visible)
 
     def invalid_keys(self, namespace: str = "") -> dict[bytes, str]:
         """Returns the invalid keys and their errors, in one namespace or in all."""

@@ -275,6 +275,7 @@ def update(message: Any, endpoint: str = "") -> Update:
         guard=guard(message),
         endpoint=endpoint,
         unselected=unselected if message.has_unknown_removals else None,
+        is_filtered=message.is_filtered,
     )
 
 

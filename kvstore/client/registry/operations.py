@@ -342,7 +342,7 @@ def list_services(
     timeout: float | None = None,
     endpoint: str = "",
 ) -> Unary[ServicesResult]:
-    """Lists services.
+    """Lists the services that the user may read.
 
     Args:
         namespace: Namespace to list, or empty for all namespaces.
@@ -463,7 +463,7 @@ def history(
     Args:
         service: Name of the service. Required with `time_ms` or `revision`.
         id: Restrict the result to this instance.
-        namespace: Namespace of the service.
+        namespace: Namespace of the service. Without a service, `"*"` selects all namespaces.
         time_ms: List the instances at this Unix time in milliseconds, instead of events.
         revision: List the instances at this revision, instead of events.
         from_revision: Inclusive start of the range of events.

@@ -15,7 +15,7 @@ from kvstore.client.registry.values import Instance, InstanceEvent, InstanceName
 
 __all__ = ("GONE", "ReportedInstances")
 
-GONE: Final = Reason("gone", "removed while the watch was interrupted")
+GONE: Final = Reason("gone", "removed while the watch was interrupted, or no longer readable")
 """The reason for a removal that only a later snapshot shows."""
 _INSTANCES_MAX: Final = 200_000
 """Beyond this many instances, they are discarded and every final event is passed on. Members of

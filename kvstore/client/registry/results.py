@@ -166,7 +166,9 @@ class Update:
     """The endpoint that sent the update, to which the acknowledgment must be sent."""
     unselected: tuple[InstanceName, ...] | None = None
     """The registered instances that a snapshot omits. It is set only if the cluster does not know
-    all removals that were missed, as after a restore from a backup."""
+    all removals that were missed, as after a restore from a backup or a change of permissions."""
+    is_filtered: bool = False
+    """Whether this is a snapshot for a user who may read only some of the watched services."""
 
 
 @dataclass(frozen=True, slots=True)

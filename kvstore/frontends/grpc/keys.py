@@ -139,10 +139,14 @@ class AsyncKV:
         kvs = (await self.range(rpc_pb2.RangeRequest(key=key))).kvs
         return kvs[0] if kvs else None
 
-    async def scan_prefix(self, prefix: bytes, page: int) -> AsyncIterator[kv_pb2.KeyValue]:
-        """Yields all keys under a prefix, reading `page` keys at a time. Each page is read at its
+    def scan_prefix(self, prefix: bytes, page: int) -> AsyncIterator[kv_pb2.KeyValue]:
+        """Like `scan`, for the keys with a prefix."""
+        return self.scan(prefix, prefix_end(prefix), page)
+
+    async def scan(self, start: bytes, end: bytes, page: int) -> AsyncIterator[kv_pb2.KeyValue]:
+        """Yields all keys in a range, reading `page` keys at a time. Each page is read at its
         own revision."""
-        request = rpc_pb2.RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=page)
+        request = rpc_pb2.RangeRequest(key=start, range_end=end, limit=page)
         while True:
             response = await self.range(request)
             for each in response.kvs:

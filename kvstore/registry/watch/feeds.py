@@ -1,11 +1,11 @@
 """Change feeds for service watches: a snapshot followed by incremental changes.
 
-    catalog ─deltas─► `Feed` (one per scope and selection) ─batches─► subscribers
+    catalog ─deltas─► `Feed` (one per `FeedKey` and scope) ─batches─► subscribers
 
 Invariants:
 
-1. Subscribers with the same scope and selection share a feed, its batches and their encoding. A
-   change is filtered and encoded once, however many subscribers there are.
+1. Subscribers with the same scope, selection and readable services share a feed, its batches and
+   their encoding. A change is filtered and encoded once, however many subscribers there are.
 2. Changes committed in one event loop iteration form one batch. A feed emits a batch only if its
    selected instances changed. A single-service feed receives only that service's changes.
 3. A feed retains one copy of its recent batches, and each subscriber is a position in them. A
@@ -36,6 +36,7 @@ from kvstore.registry.catalog import Catalog, CatalogEntry, Delta, SelfPreservat
 from kvstore.registry.history import History
 from kvstore.registry.lookups import chosen_entries, read_entries
 from kvstore.registry.selection import Selection
+from kvstore.registry.visibility import ServiceFilter
 from kvstore.registry.watch.events import EventBuilder, FeedEvent
 from kvstore.registry.watch.feed_memory import ITEM_BYTES, FeedMemory
 from kvstore.store.member.indexes.indexer import Indexer
@@ -44,6 +45,9 @@ ALL_NAMESPACES: Final = "*"
 
 Scope = ServiceName | str
 """A service, a namespace or `ALL_NAMESPACES`."""
+
+FeedKey = tuple[Selection, ServiceFilter | None]
+"""What distinguishes the feeds of one scope."""
 
 _VARIANTS_MAX: Final = 16
 """The maximum number of cached variants of a batch or a snapshot."""
@@ -137,6 +141,9 @@ class Subscriber:
         """The number of the next batch to read from the feed."""
         self.needs_snapshot = True
         """Whether the next message must be a snapshot."""
+        self.permissions_changed = False
+        """Whether the client may hold instances that it may no longer read. The next snapshot then
+        names all that remain."""
         self.resumed: Batch | None = None
         self.progress_due = False
         self.sent_at = 0.0
@@ -161,6 +168,9 @@ class Subscriber:
                 message = await self.feed.filter_snapshot(message)
                 if 0 < previous < message.revision:
                     message = await self.feed.add_removals(message, previous, registered)
+                if self.permissions_changed:
+                    self.permissions_changed = False
+                    message = _with_unselected(message, message.events, registered)
             self.sent_at = asyncio.get_running_loop().time()
             return message
         raise STOPPED
@@ -197,6 +207,11 @@ class Subscriber:
     def wake(self) -> None:
         """Signals that a message may be available."""
         self._woken.set()
+
+    def request_progress(self) -> None:
+        """Makes `next` return a progress notification, unless it has other messages."""
+        self.progress_due = True
+        self.wake()
 
     def close(self) -> None:
         """Closes the stream. Idempotent."""
@@ -243,7 +258,7 @@ class _Gap:
 
 
 class Feed:
-    """The change feed for one scope and selection."""
+    """The change feed for one scope, selection and set of readable services."""
 
     def __init__(
         self,
@@ -251,6 +266,7 @@ class Feed:
         history: History,
         scope: Scope,
         selection: Selection,
+        visible: ServiceFilter | None,
         on_leave: Callable[[Feed, Subscriber], None],
     ) -> None:
         """`on_leave` is called with each subscriber that leaves. Raises TOO_MANY_REQUESTS."""
@@ -261,6 +277,8 @@ class Feed:
         self._on_leave = on_leave
         self.scope = scope
         self.selection = selection
+        self.visible = visible
+        """The services in the scope that the subscribers may read, or None for all."""
         self.subscribers: dict[Subscriber, None] = {}
         self.flushes = 0
         """The number of flushes that processed changes."""
@@ -333,11 +351,13 @@ class Feed:
             asyncio.get_running_loop().call_soon(self._scheduled_flush)
 
     def covers(self, service: ServiceName) -> bool:
-        """Returns whether a service is in this feed's scope."""
+        """Returns whether a service is in this feed's scope, and readable."""
         scope = self.scope
         if isinstance(scope, ServiceName):
             return service == scope
-        return scope in (ALL_NAMESPACES, service.namespace)
+        if scope not in (ALL_NAMESPACES, service.namespace):
+            return False
+        return self.visible is None or self.visible.includes(service)
 
     def _scheduled_flush(self) -> None:
         self._scheduled = False
@@ -564,6 +584,8 @@ class Feed:
             names = [self.scope]
         else:
             names = catalog.service_names("" if self.scope == ALL_NAMESPACES else self.scope)
+        if self.visible is not None:
+            names = [name for name in names if self.covers(name)]
         entries = [entry for name in names for entry in catalog.entries(name)]
         return Batch(0, catalog.revision, self.self_preservation(), (), entries)
 
@@ -612,18 +634,14 @@ class Feed:
         self, snapshot: Batch, after: int, registered: Sequence[CatalogEntry]
     ) -> Batch:
         scope = None if self.scope == ALL_NAMESPACES else self.scope
-        removals = await self._history.removals(scope, after, snapshot.revision)
+        removals = await self._history.removals(scope, after, snapshot.revision, self.visible)
         await read_entries([each.earlier for each in removals.found if each.earlier is not None])
         events = self._builder.missed(removals.found, snapshot.entries)
-        unselected: list[InstanceName] | None = None
         if not removals.is_complete:
-            selected = {entry.name for entry in snapshot.entries}
-            unselected = [entry.name for entry in registered if entry.name not in selected]
-        elif not events:
+            return _with_unselected(snapshot, events, registered)
+        if not events:
             return snapshot
-        return Batch(
-            0, snapshot.revision, snapshot.self_preservation, events, snapshot.entries, unselected
-        )
+        return Batch(0, snapshot.revision, snapshot.self_preservation, events, snapshot.entries)
 
     def progress(self) -> Progress:
         """Returns the progress notification for a subscriber that has read every batch."""
@@ -634,6 +652,17 @@ class Feed:
         if not isinstance(self.scope, ServiceName):
             return None
         return self._catalog.self_preservation.get(self.scope)
+
+
+def _with_unselected(
+    snapshot: Batch, events: Sequence[FeedEvent], registered: Sequence[CatalogEntry]
+) -> Batch:
+    """Returns a snapshot with `events` that also names the `registered` instances that it omits."""
+    selected = {entry.name for entry in snapshot.entries}
+    unselected = [entry.name for entry in registered if entry.name not in selected]
+    return Batch(
+        0, snapshot.revision, snapshot.self_preservation, events, snapshot.entries, unselected
+    )
 
 
 def _size_bytes(entries: Sequence[CatalogEntry]) -> int:

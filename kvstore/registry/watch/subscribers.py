@@ -23,6 +23,7 @@ from kvstore.errors import Code, EtcdError
 from kvstore.model.names import InstanceName, ServiceName, instance_key
 from kvstore.registry.catalog import Catalog
 from kvstore.registry.limits import ACK_SLICE_S, ACK_WAIT_MAX_S, ACK_WAITS_MAX, RECONNECT_S
+from kvstore.registry.visibility import ServiceFilter
 from kvstore.registry.watch.feeds import Scope
 from kvstore.registry.watch.watching import WatchManager
 
@@ -129,16 +130,19 @@ class AckTracker:
         watching.subscribe_to_departures(self.update)
         member.cluster.register_rpc(_METHOD, self._wait_locally)
 
-    def ack(self, id_: str, scope: Scope, revision: int) -> bool:
+    def ack(
+        self, id_: str, scope: Scope, revision: int, visible: ServiceFilter | None = None
+    ) -> bool:
         """Records that a subscriber has applied everything up to `revision`. Returns False if the
-        subscriber is unknown."""
+        subscriber is unknown. `visible` keeps a user from acknowledging for one that reads other
+        services."""
         if revision > self._catalog.revision:
             raise EtcdError(
                 Code.OUT_OF_RANGE,
                 f"registry: revision {revision} is in the future: the store is at "
                 f"{self._catalog.revision}",
             )
-        found = self._watching.subscribers_in(scope, id_) if id_ else []
+        found = self._watching.subscribers_in(scope, id_, visible) if id_ else []
         for subscriber in found:
             subscriber.ack(revision)
             self.update(subscriber)

@@ -21,7 +21,8 @@ from kvstore.registry.errors import behind
 from kvstore.registry.history import History
 from kvstore.registry.lookups import read_entries
 from kvstore.registry.selection import Selection
-from kvstore.registry.watch.feeds import ALL_NAMESPACES, Batch, Feed, Scope, Subscriber
+from kvstore.registry.visibility import ServiceFilter
+from kvstore.registry.watch.feeds import ALL_NAMESPACES, Batch, Feed, FeedKey, Scope, Subscriber
 
 if TYPE_CHECKING:
     from kvstore.store.member.member import Member
@@ -34,7 +35,7 @@ class WatchManager:
         self._member = member
         self._history = history
         self.catalog = catalog
-        self._feeds: dict[Scope, dict[Selection, Feed]] = {}
+        self._feeds: dict[Scope, dict[FeedKey, Feed]] = {}
         self._recent: deque[Delta] = deque()
         self._recent_after = -1
         """`_recent` holds all changes after this revision. Negative until the catalog is loaded."""
@@ -75,10 +76,21 @@ class WatchManager:
             await wait_event(self._newer, limits.REVISION_POLL_S)
 
     async def subscribe(
-        self, scope: Scope, selection: Selection, *, id_: str = "", after_revision: int = 0
+        self,
+        scope: Scope,
+        selection: Selection,
+        *,
+        id_: str = "",
+        after_revision: int = 0,
+        visible: ServiceFilter | None = None,
+        permissions_changed: bool = False,
     ) -> Subscriber:
         """Starts a watch, which the caller must close. Raises UNAVAILABLE if the subscriber is
-        ahead of this member and the cluster is unreachable, or TOO_MANY_REQUESTS."""
+        ahead of this member and the cluster is unreachable, or TOO_MANY_REQUESTS.
+
+        The watch omits the services that are not `visible`. With `permissions_changed`, others may
+        have been visible at `after_revision`, so it starts with a snapshot.
+        """
         await self.catalog.wait_ready()
         if after_revision > self.catalog.revision:
             # The subscriber has seen a later revision on another member.
@@ -90,16 +102,17 @@ class WatchManager:
         if after_revision and selection.omits_standby and isinstance(scope, ServiceName):
             # A resumed watch has no snapshot that would parse the instances in slices.
             await read_entries(self.catalog.entries(scope))
-        feed = self._feeds.get(scope, {}).get(selection)
+        feed = self._feeds.get(scope, {}).get((selection, visible))
         if feed is None:
-            feed = Feed(self.catalog, self._history, scope, selection, self._left)
-            self._feeds.setdefault(scope, {})[selection] = feed
+            feed = Feed(self.catalog, self._history, scope, selection, visible, self._left)
+            self._feeds.setdefault(scope, {})[selection, visible] = feed
         subscriber = Subscriber(feed, id_, after_revision)
         subscriber.sent_at = asyncio.get_running_loop().time()
         feed.flush()
         feed.subscribers[subscriber] = None
         subscriber.position = feed.end
-        if after_revision:
+        subscriber.permissions_changed = permissions_changed
+        if after_revision and not permissions_changed:
             self._resume(subscriber, after_revision)
         if self._timer is None:
             self._had_leader = bool(self._member.leader_id)
@@ -148,7 +161,7 @@ class WatchManager:
             callback(subscriber)
         if not feed.subscribers:
             feed.close()
-            del self._feeds[feed.scope][feed.selection]
+            del self._feeds[feed.scope][feed.selection, feed.visible]
             if not self._feeds[feed.scope]:
                 del self._feeds[feed.scope]
 
@@ -166,8 +179,7 @@ class WatchManager:
             feed.trim()
             for subscriber in feed.subscribers:
                 if leader_changed or subscriber.sent_at < quiet_since:
-                    subscriber.progress_due = True
-                    subscriber.wake()
+                    subscriber.request_progress()
         self._timer = asyncio.get_running_loop().call_later(limits.WATCH_TICK_S, self._tick)
 
     def feeds(self) -> list[Feed]:
@@ -176,16 +188,20 @@ class WatchManager:
     def feeds_of(self, service: ServiceName) -> list[Feed]:
         """Returns the feeds that cover a service, after flushing them."""
         scopes: tuple[Scope, ...] = (service, service.namespace, ALL_NAMESPACES)
-        found = [feed for scope in scopes for feed in self._feeds.get(scope, {}).values()]
+        feeds = [feed for scope in scopes for feed in self._feeds.get(scope, {}).values()]
+        found = [feed for feed in feeds if feed.covers(service)]
         for feed in found:
             feed.flush()
         return found
 
-    def subscribers_in(self, scope: Scope, id_: str) -> list[Subscriber]:
-        """Returns a subscriber's streams for exactly this scope."""
+    def subscribers_in(
+        self, scope: Scope, id_: str, visible: ServiceFilter | None
+    ) -> list[Subscriber]:
+        """Returns a subscriber's streams for exactly this scope and these readable services."""
         return [
             subscriber
             for feed in self._feeds.get(scope, {}).values()
+            if feed.visible == visible
             for subscriber in feed.subscribers
             if subscriber.id == id_
         ]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any
 
 from kvstore.base.extension import instance_rules
@@ -23,7 +24,9 @@ from kvstore.frontends.grpc.services.registry_heartbeats import (
 )
 from kvstore.frontends.grpc.services.registry_permissions import (
     REQUIRED_PERMISSIONS,
-    watch_range,
+    visible_in_history,
+    visible_in_scope,
+    visible_namespaces,
 )
 from kvstore.model.checks.addresses import BadAddressError, split_address
 from kvstore.model.instances import ValidationError, decode, encode_stored
@@ -47,8 +50,9 @@ from kvstore.registry.lookups import LookupResult
 from kvstore.registry.ownership import TOKEN_CHARS_MAX, Owner
 from kvstore.registry.response_cache import ANY_SERVICE, CacheSection, within_account
 from kvstore.registry.service import RegistryService
+from kvstore.registry.visibility import GrantHistory, ServiceFilter, service_filter
 from kvstore.registry.watch.feeds import ALL_NAMESPACES, Batch, Progress
-from kvstore.store.member.users import Principal
+from kvstore.store.member.users import Principal, UserPermissions
 
 _HISTORY_LIMIT = 100
 _HISTORY_LIMIT_MAX = 10_000
@@ -67,6 +71,8 @@ class RegistryGrpcService(GrpcService):
         self._lookups = CachedLookups(registry, "grpc", _serialize_lookup)
         self._service_lists: CacheSection[bytes] = registry.catalog.responses.section("grpc")
         self._heartbeat_retries = TaskSet()
+        self._grants = GrantHistory(self._member.users.state, self._member.revision)
+        interceptors.authenticator.subscribers.append(self._on_auth_change)
 
     def register(self, table: MethodTable) -> None:
         """Registers the service's methods. Learners serve only the read-only ones."""
@@ -104,6 +110,21 @@ class RegistryGrpcService(GrpcService):
             return result
 
         super()._add(table, name, authorized, learner=learner)
+
+    async def _read_visible[T](
+        self,
+        call: Call,
+        filter_of: Callable[[UserPermissions | None], ServiceFilter | None],
+        read: Callable[[ServiceFilter | None], Awaitable[T]],
+    ) -> T:
+        """Reads what the caller may see. Reads again if that has changed in the meantime."""
+        users = self._member.users
+        visible = filter_of(users.permissions(call.principal))
+        while True:
+            result = await read(visible)
+            before, visible = visible, filter_of(users.permissions(call.principal))
+            if visible == before:
+                return result
 
     def header(self, revision: int = 0) -> Any:
         """Returns a response header. Revision 0 means the current revision."""
@@ -284,17 +305,24 @@ class RegistryGrpcService(GrpcService):
 
     @rpc("ListServices", learner=True)
     async def list_services(self, request: pb.ListServicesRequest, call: Call) -> bytes:
-        """Returns a summary of each service."""
+        """Returns a summary of each service that the caller may read."""
+        filter_of = partial(service_filter, namespace=request.namespace, prefix=request.prefix)
+        return await self._read_visible(call, filter_of, partial(self._services, request, call))
+
+    async def _services(
+        self, request: pb.ListServicesRequest, call: Call, visible: ServiceFilter | None
+    ) -> bytes:
         registry, namespace, prefix = self._registry, request.namespace, request.prefix
         await registry.require_known_namespace(namespace or DEFAULT_NAMESPACE)
         header = self.header()  # the summaries are captured before anything yields
 
         async def build() -> tuple[bytes, int]:
-            summaries = await registry.services(namespace, prefix)
+            summaries = await registry.services(namespace, prefix, visible)
             data = await messages.in_slices(messages.encoded_summaries, summaries)
             return data, len(data)
 
-        services = await self._service_lists.load((namespace, prefix), (ANY_SERVICE,), build)
+        key = namespace, prefix, None if visible is None else visible.ranges
+        services = await self._service_lists.load(key, (ANY_SERVICE,), build)
         await reserve_for_task(len(services), call.peer)
         invalid_keys = registry.invalid_keys(namespace)
         readable_keys = registry.member.users.readable(call.principal, invalid_keys)
@@ -321,31 +349,47 @@ class RegistryGrpcService(GrpcService):
         )
 
     @rpc("History", learner=True)
-    async def history(self, request: pb.HistoryRequest, _call: Call) -> pb.HistoryResponse:
+    async def history(self, request: pb.HistoryRequest, call: Call) -> pb.HistoryResponse:
         """Returns past events, or the instances at a past time or revision."""
+        filter_of = partial(visible_in_history, message=request.name)
+        return await self._read_visible(call, filter_of, partial(self._history, request))
+
+    async def _history(
+        self, request: pb.HistoryRequest, visible: ServiceFilter | None
+    ) -> pb.HistoryResponse:
         history = self._registry.history
         response = pb.HistoryResponse(header=self.header())
         oldest = await history.oldest()
         if oldest is not None:
             response.oldest_revision, response.oldest_ms = oldest
         if request.WhichOneof("at") is None:
-            await _add_events(history, request, response)
+            await _add_events(history, request, response, visible)
         else:
             await _add_state(history, request, response)
         return response
 
     # ---- watching --------------------------------------------------------------------------
 
+    def _on_auth_change(self) -> None:
+        """Makes idle watches of several services check which of them they may read now."""
+        if self._grants.record(self._member.users.state, self._member.revision):
+            for feed in self._registry.watching.feeds():
+                if not isinstance(feed.scope, ServiceName):
+                    for subscriber in feed.subscribers:
+                        subscriber.request_progress()
+
     @rpc("Watch", learner=True)
     async def watch(self, request: pb.WatchRequest, call: Call) -> AsyncIterator[bytes]:
-        """Streams the current state and then every change, until the client disconnects."""
+        """Streams the current state and then every change, until the client disconnects.
+
+        When the caller may read other services than before, the stream moves to the feed of those
+        services, and continues with a snapshot.
+        """
         registry = self._registry
         users = registry.member.users
-        permitted = None
         try:
-            key_range = watch_range(request.service)
-            users.permit_range(call.principal, *key_range)
             scope = messages.scope_of(request.service)
+            visible = visible_in_scope(users.permissions(call.principal), scope)
             if isinstance(scope, ServiceName):
                 check_label(scope.service, "service")
             if len(request.subscriber_id) > limits.SUBSCRIBER_ID_CHARS_MAX:
@@ -361,40 +405,60 @@ class RegistryGrpcService(GrpcService):
                 await registry.require_known_namespace(namespace)
         except ValidationError as error:
             raise invalid(str(error)) from None
-        subscriber = await registry.watching.subscribe(
-            scope,
-            selection,
-            id_=request.subscriber_id,
-            after_revision=request.after_revision,
+        subscribe = partial(
+            registry.watching.subscribe, scope, selection, id_=request.subscriber_id
         )
+        sent_revision: int = request.after_revision
+        is_outdated = not isinstance(scope, ServiceName) and self._grants.has_changed_since(
+            sent_revision
+        )
+        subscriber = await subscribe(
+            after_revision=sent_revision, visible=visible, permissions_changed=is_outdated
+        )
+        checked = None
         try:
             while True:
                 update = await subscriber.next()
-                if permitted is not users.state:
-                    permitted = users.state
-                    users.permit_watch(call.principal, *key_range)
+                if checked is not users.state:
+                    checked = users.state
+                    permissions = (
+                        checked.watch_permissions(call.principal) if checked.enabled else None
+                    )
+                    visible = visible_in_scope(permissions, scope)
+                    if visible != subscriber.feed.visible:
+                        subscriber.close()
+                        subscriber = await subscribe(
+                            after_revision=sent_revision,
+                            visible=visible,
+                            permissions_changed=sent_revision > 0,
+                        )
+                        continue
+                sent_revision = update.revision
                 if isinstance(update, Progress):
                     yield self._progress(update)
                     continue
                 if update.encoded is None:
                     async with update.encoding:
-                        update.encoded = update.encoded or await self._batch(update)
+                        update.encoded = update.encoded or await self._batch(
+                            update, visible is not None
+                        )
                 yield update.encoded
                 del update  # an idle stream must not retain its snapshot
         finally:
             subscriber.close()
 
-    async def _batch(self, batch: Batch) -> bytes:
+    async def _batch(self, batch: Batch, is_filtered: bool) -> bytes:
         size = sum([len(entry.value) for entry in batch.entries])
-        return await within_account(lambda: self._encode_batch(batch), size)
+        return await within_account(lambda: self._encode_batch(batch, is_filtered), size)
 
-    async def _encode_batch(self, batch: Batch) -> bytes:
+    async def _encode_batch(self, batch: Batch, is_filtered: bool) -> bytes:
         response = pb.WatchResponse(
             header=self.header(batch.revision),
             is_snapshot=batch.is_snapshot,
             revision=batch.revision,
             guard=messages.self_preservation_message(batch.self_preservation),
             has_unknown_removals=batch.unselected is not None,
+            is_filtered=is_filtered and batch.is_snapshot,
         )
         events = await messages.in_slices(
             lambda some: b"".join(messages.event_field(4, event) for event in some), batch.events
@@ -414,12 +478,15 @@ class RegistryGrpcService(GrpcService):
         )
 
     @rpc("Ack", learner=True)
-    async def ack(self, request: pb.AckRequest, _call: Call) -> pb.AckResponse:
+    async def ack(self, request: pb.AckRequest, call: Call) -> pb.AckResponse:
         """Records that a subscriber has processed a revision."""
+        scope = messages.scope_of(request.service)
+        visible = visible_in_scope(self._member.users.permissions(call.principal), scope)
         if not request.subscriber_id:
             raise ValidationError("subscriber_id is required")
-        scope = messages.scope_of(request.service)
-        known = self._registry.subscribers.ack(request.subscriber_id, scope, request.revision)
+        known = self._registry.subscribers.ack(
+            request.subscriber_id, scope, request.revision, visible
+        )
         return pb.AckResponse(header=self.header(), known=known)
 
     # ---- self-preservation, settings, namespaces -------------------------------------------
@@ -472,10 +539,11 @@ class RegistryGrpcService(GrpcService):
 
     @rpc("ListNamespaces", learner=True)
     async def list_namespaces(
-        self, _request: pb.ListNamespacesRequest, _call: Call
+        self, _request: pb.ListNamespacesRequest, call: Call
     ) -> pb.ListNamespacesResponse:
         await self._registry.catalog.wait_ready()
-        namespaces = self._registry.catalog.namespaces
+        permissions = self._member.users.permissions(call.principal)
+        namespaces = visible_namespaces(permissions, self._registry.catalog.namespaces)
         return pb.ListNamespacesResponse(header=self.header(), namespaces=namespaces)
 
 
@@ -532,7 +600,9 @@ def _history_scope(message: Any) -> InstanceName | ServiceName | str | None:
     return check_label(message.namespace, "namespace")
 
 
-async def _add_events(history: History, request: Any, response: Any) -> None:
+async def _add_events(
+    history: History, request: Any, response: Any, visible: ServiceFilter | None
+) -> None:
     if request.limit > _HISTORY_LIMIT_MAX:
         raise ValidationError(f"limit {request.limit} exceeds the maximum of {_HISTORY_LIMIT_MAX}")
     events = await history.since(
@@ -541,6 +611,7 @@ async def _add_events(history: History, request: Any, response: Any) -> None:
         until=request.until_revision or None,
         limit=request.limit or _HISTORY_LIMIT,
         newest_first=request.newest_first,
+        visible=visible,
     )
     for event in events:
         response.events.add(time_ms=event.time_ms, event=messages.past_event(event))

@@ -2,6 +2,7 @@
 etcd API.
 
 Registering an instance writes its key, and querying instances reads the keys of their service.
+Lists and watches of several services omit those that the user may not read.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
-from kvstore.frontends.grpc.services.registry_messages import instance_name, scope_of, service_name
+from kvstore.frontends.grpc.services.registry_messages import instance_name, service_name
 from kvstore.model.names import (
     NAMESPACES_PREFIX,
     SERVICES_PREFIX,
@@ -20,7 +21,10 @@ from kvstore.model.names import (
     service_prefix,
     settings_key,
 )
-from kvstore.registry.watch.feeds import ALL_NAMESPACES
+from kvstore.registry.authorization import permit_service
+from kvstore.registry.visibility import ServiceFilter, may_read_any_service, service_filter
+from kvstore.registry.watch.feeds import ALL_NAMESPACES, Scope
+from kvstore.store.member.users import UserPermissions
 
 
 class KeyRange(NamedTuple):
@@ -35,27 +39,48 @@ def _prefix_range(prefix: bytes) -> KeyRange:
     return KeyRange(prefix, prefix[:-1] + bytes((prefix[-1] + 1,)))
 
 
-def _services(namespace: str, prefix: str = "") -> KeyRange:
-    if namespace in ("", ALL_NAMESPACES):
-        return _prefix_range(SERVICES_PREFIX)
-    return _prefix_range(SERVICES_PREFIX + f"{namespace}/{prefix}".encode())
-
-
 def _named_range(message: Any) -> KeyRange:
     """Returns the keys of the named instance, service or namespace, or of all services."""
     if message.id:
         return KeyRange(instance_key(instance_name(message)))
     if message.service:
         return _prefix_range(service_prefix(service_name(message)))
-    return _services(message.namespace)
+    if message.namespace in ("", ALL_NAMESPACES):
+        return _prefix_range(SERVICES_PREFIX)
+    return _prefix_range(SERVICES_PREFIX + f"{message.namespace}/".encode())
 
 
-def watch_range(message: Any) -> KeyRange:
-    """Returns the keys that a watch reads. Raises ValidationError."""
-    scope = scope_of(message)
+def visible_in_scope(permissions: UserPermissions | None, scope: Scope) -> ServiceFilter | None:
+    """Returns the readable services of a watch, or None for all. Raises if there are none."""
     if isinstance(scope, ServiceName):
-        return _prefix_range(service_prefix(scope))
-    return _services(scope)
+        permit_service(permissions, scope)
+        return None
+    return service_filter(permissions, "" if scope == ALL_NAMESPACES else scope)
+
+
+def visible_in_history(permissions: UserPermissions | None, message: Any) -> ServiceFilter | None:
+    """Like `visible_in_scope`, for the name in a history request."""
+    if not (message.service or message.id):
+        return visible_in_scope(permissions, message.namespace or ALL_NAMESPACES)
+    if permissions is not None:
+        permissions.read(*_named_range(message))
+    return None
+
+
+def visible_namespaces(permissions: UserPermissions | None, namespaces: list[str]) -> list[str]:
+    """Returns the namespaces whose key or any of whose services is readable. Raises if there are
+    none."""
+    if permissions is None:
+        return namespaces
+    visible = [
+        each
+        for each in namespaces
+        if permissions.readable.covers(namespace_key(each), b"")
+        or may_read_any_service(permissions, each)
+    ]
+    if not visible:
+        permissions.read(*_prefix_range(NAMESPACES_PREFIX))
+    return visible
 
 
 def identity_range(service: ServiceName) -> KeyRange:
@@ -89,13 +114,10 @@ REQUIRED_PERMISSIONS: Final[Mapping[str, RequiredPermission]] = {
         False,
         lambda it: _prefix_range(service_prefix(service_name(it.service))),
     ),
-    "ListServices": RequiredPermission(False, lambda it: _services(it.namespace, it.prefix)),
-    "Ack": RequiredPermission(False, lambda it: watch_range(it.service)),
     "Explain": RequiredPermission(False, lambda it: _named_range(it.name)),
-    "History": RequiredPermission(False, lambda it: _named_range(it.name)),
     "GetSettings": RequiredPermission(
         False, lambda it: KeyRange(settings_key(service_name(it.service)))
     ),
-    "ListNamespaces": RequiredPermission(False, lambda _: _prefix_range(NAMESPACES_PREFIX)),
 }
-"""Requirements by method name. Register and the heartbeat methods check their own keys."""
+"""Requirements by method name. Register, the heartbeat methods and the methods that filter their
+results check their own keys."""

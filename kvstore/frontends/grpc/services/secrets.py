@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from kvstore.errors import Code, EtcdError
 from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.interceptors import Interceptors
-from kvstore.frontends.grpc.keys import AsyncKV, put_op, unchanged
+from kvstore.frontends.grpc.keys import AsyncKV, prefix_end, put_op, unchanged
 from kvstore.frontends.grpc.service import GrpcService, rpc
 from kvstore.model.names import ValidationError
 from kvstore.pb import kv_pb2, rpc_pb2
@@ -75,12 +75,20 @@ class SecretService(GrpcService):
         return pb.GetSecretResponse(text=_plaintext(cipher, kv))
 
     @rpc("List")
-    async def list(self, _request: pb.ListSecretsRequest, call: Call) -> pb.ListSecretsResponse:
-        """Lists all secret names, each with the ID of its encryption key."""
+    async def list(self, request: pb.ListSecretsRequest, call: Call) -> pb.ListSecretsResponse:
+        """Lists the readable secrets' names, each with the ID of its encryption key."""
         cipher = await self._require_cipher()
         response = pb.ListSecretsResponse(newest_key=cipher.active_key_id)
-        async for kv in AsyncKV(self._member, call).scan_prefix(PREFIX, _PAGE):
-            response.secrets.add(name=_name(kv), key=key_id(kv.value))
+        await self._member.linearize()  # A new grant must not be missing from the list.
+        permissions = self._member.users.permissions(call.principal)
+        prefix = PREFIX + request.prefix.encode()
+        end = prefix_end(prefix)
+        readable = [] if permissions is None else permissions.readable.within(prefix, end)
+        if not readable:
+            self._member.users.permit_range(call.principal, prefix, end)
+        for start, stop in readable or [(prefix, end)]:
+            async for kv in AsyncKV(self._member, call).scan(start, stop or end, _PAGE):
+                response.secrets.add(name=_name(kv), key=key_id(kv.value))
         return response
 
     @rpc("Reseal")

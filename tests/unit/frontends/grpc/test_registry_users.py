@@ -105,7 +105,8 @@ async def test_each_user_can_access_only_their_service(tmp_path: Path) -> None:
             service = pb.ServiceName(service="payment")
             assert len((await payment("GetInstances", service=service)).instances) == 5
             assert await outcome(search("GetInstances", service=service)) == DENIED
-            assert await outcome(payment("ListServices")) == DENIED
+            listed = await payment("ListServices")
+            assert [each.name.service for each in listed.services] == ["payment"]
             assert len((await callers["root"]("ListServices")).services) == 2
             strays = [f"/kvstore/services/default/{each}/no/id" for each in ("payment", "search")]
             put = channel.unary_unary("/etcdserverpb.KV/Put")
