@@ -5,7 +5,7 @@ Changes flow from the catalog through the service list cache (`ServiceList`) int
 listener, and changes close together in time are batched. An event's ID is the revision up to which
 everything has been sent. A client that reconnects with that ID misses nothing: it receives either
 the changes since then or an event with the JSON field "anew" set, which means that it must reload
-everything.
+everything. The same event follows a change of what the client may read.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Final, NamedTuple, cast
@@ -22,7 +22,7 @@ from kvstore.api.context import ExtensionContext
 from kvstore.base.tasks import cancel_and_wait, poll_until, wait_event
 from kvstore.errors import Code, EtcdError, detach
 from kvstore.extensions.ui import limits
-from kvstore.extensions.ui.keys import key_json, key_value_json
+from kvstore.extensions.ui.keys import KeySpan, key_json, key_value_json, readable_spans
 from kvstore.extensions.ui.overview import alarms, cluster_status
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, json_text
@@ -33,6 +33,7 @@ from kvstore.frontends.http.headers import parse_unsigned
 from kvstore.frontends.http.request import WriteChunk
 from kvstore.frontends.http.response import Response
 from kvstore.model.fields import ServiceName
+from kvstore.model.names import SERVICES_PREFIX
 from kvstore.pb.kv_pb2 import Event
 from kvstore.pb.rpc_pb2 import (
     WatchCreateRequest,
@@ -40,8 +41,9 @@ from kvstore.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from kvstore.registry.authorization import PRINCIPAL, may_read
-from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.registry.authorization import PRINCIPAL, may_read, permit_service
+from kvstore.registry.visibility import GrantHistory, service_filter
+from kvstore.store.statemachine.auth.permissions import OPEN, UserPermissions
 from kvstore.store.statemachine.tables import prefix_end
 
 _HEADERS: Final[Mapping[str, str]] = {
@@ -69,6 +71,13 @@ class _Scope:
         return self.namespace in ("", service.namespace) and (
             not self.names or service.service in self.names
         )
+
+    def permit(self, permissions: UserPermissions | None) -> None:
+        """Raises if the scope names a namespace or a service that the client may not read."""
+        if self.namespace:
+            service_filter(permissions, self.namespace)
+            for name in self.names:
+                permit_service(permissions, ServiceName(self.namespace, name))
 
 
 class _ServicesEvent:
@@ -179,6 +188,14 @@ class EventHandlers(HandlerGroup):
         """The revision up to which service changes have been broadcast."""
         self._cluster = b""
         """The latest cluster event."""
+        self._grants = GrantHistory(self._access.state, self._store.revision)
+        self._access.subscribe(self._on_auth_change)
+
+    def _on_auth_change(self) -> None:
+        """Makes idle listeners check their permissions."""
+        if self._grants.record(self._access.state, self._store.revision):
+            for listener in self._listeners:
+                listener.woken.set()
 
     def stop(self) -> None:
         """Closes all streams, so that their clients fail over to another member."""
@@ -205,6 +222,12 @@ class EventHandlers(HandlerGroup):
         services, keys, cluster = req.has("services"), req.has("keys"), req.flag("cluster")
         if not (services or keys or cluster):
             services = cluster = True
+        permissions = self._access.current_permissions()
+        scope = _Scope(req.text("services"), req.text("namespace")) if services else None
+        if scope is not None:
+            scope.permit(permissions)
+        prefix = req.key("keys")
+        spans = await self._watched_spans(permissions, prefix) if keys else []
         # The pump sends changes from this point on. Earlier ones are queued below.
         await self._broadcast_services()
         changes = await self._service_list.changes_since(after or self._revision)
@@ -214,34 +237,45 @@ class EventHandlers(HandlerGroup):
         start = after if after and not is_ahead else changes.revision
         subscribed = {"services": services, "keys": keys, "cluster": cluster}
         sent_revisions = {kind: start for kind, enabled in subscribed.items() if enabled}
-        scope = _Scope(req.text("services"), req.text("namespace")) if services else None
         listener = _Listener(scope, cluster=cluster, sent_revisions=sent_revisions)
-        key_watch = self._watch_keys(req, listener) if keys else None
+        key_watch = self._watch_keys(req, listener, spans) if keys else None
         self._listeners[listener] = None
         try:
             self._start_pump()
+            # The client may have been allowed to read other services and keys before.
+            is_outdated = self._grants.has_changed_since(after)
             if after:
-                listener.put(_ServicesEvent(changes))
-            if is_ahead and keys:
+                listener.put(
+                    _reload_event(changes.revision) if is_outdated else _ServicesEvent(changes)
+                )
+            if keys and (is_ahead or (is_outdated and spans != [(prefix, prefix_end(prefix))])):
                 listener.put(reset_event(start))
             if cluster:
                 listener.put(self._cluster)
-            return await self._stream(req, listener)
+            return await self._stream(req, listener, permissions)
         except ConnectionResetError:  # the client disconnected during a write
             return Response()
         finally:
             self._listeners.pop(listener, None)
             await cancel_and_wait(key_watch)
 
-    def _watch_keys(self, req: ApiRequest, listener: _Listener) -> asyncio.Task[None]:
-        prefix = req.key("keys")
-        range_end = prefix_end(prefix) or b"\0"
-        self._access.permit_read(PRINCIPAL.get(), prefix or b"\0", range_end)
+    async def _watched_spans(
+        self, permissions: UserPermissions | None, prefix: bytes
+    ) -> list[KeySpan]:
+        """Returns the readable ranges of the keys with a prefix. Raises if there are none."""
+        if spans := await readable_spans(self._store, permissions, prefix):
+            return spans
+        self._access.permit_read(PRINCIPAL.get(), prefix or b"\0", prefix_end(prefix) or OPEN)
+        return [(prefix, prefix_end(prefix))]  # The permission has just been granted.
+
+    def _watch_keys(
+        self, req: ApiRequest, listener: _Listener, spans: Sequence[KeySpan]
+    ) -> asyncio.Task[None]:
         key_watch = asyncio.create_task(
             watch_keys(
                 self._calls,
                 req.caller,
-                prefix,
+                spans,
                 listener.sent_revisions["keys"],
                 listener.put_keys,
                 lambda: self._store.revision,
@@ -259,22 +293,28 @@ class EventHandlers(HandlerGroup):
             lambda: self._registry.revision >= revision, limits.REVISION_POLL_S, limits.READY_WAIT_S
         )
 
-    async def _stream(self, req: ApiRequest, listener: _Listener) -> Response:
+    async def _stream(
+        self, req: ApiRequest, listener: _Listener, checked: UserPermissions | None
+    ) -> Response:
+        """Writes a listener's events. `checked` are the permissions with which it was created."""
         req.request.is_timed = False
         response = Response(headers=_HEADERS)
         write = req.request.start_stream(response)
         await _write(req, write, b"retry: 1000\nid: %d\n\n" % min(listener.sent_revisions.values()))
         while not listener.closed:
             listener.woken.clear()
-            permissions = None
-            if self._access.enabled:
-                try:  # this also keeps the token alive
+            try:
+                permissions = None
+                if self._access.enabled:  # this also keeps the token alive
                     permissions = await self._access.authenticate(req.request, req.token)
-                except EtcdError as error:
-                    detach(error)
+                if permissions is not checked and not self._adapt(
+                    req, listener, checked, permissions
+                ):
                     break
-                if permissions is not None and not permissions.authenticated:
-                    break  # authentication was enabled in the meantime
+            except EtcdError as error:
+                detach(error)
+                break
+            checked = permissions
             parts = [
                 b"%bid: %d\n\n" % (event, min(listener.sent_revisions.values()))
                 for event in listener.take(permissions)
@@ -286,6 +326,27 @@ class EventHandlers(HandlerGroup):
             else:
                 await listener.woken.wait()
         return response
+
+    def _adapt(
+        self,
+        req: ApiRequest,
+        listener: _Listener,
+        before: UserPermissions | None,
+        after: UserPermissions | None,
+    ) -> bool:
+        """Applies a change of permissions to a stream. Returns False or raises EtcdError if the
+        stream must be closed. Its client then reconnects, and gets other keys or an error."""
+        if after is not None:
+            after.require_authenticated()  # authentication may have been enabled in the meantime
+        if req.has("keys") and _readable(before, req.key("keys")) != _readable(
+            after, req.key("keys")
+        ):
+            return False
+        if listener.scope is not None:
+            listener.scope.permit(after)
+            if _readable(before, SERVICES_PREFIX) != _readable(after, SERVICES_PREFIX):
+                listener.put(_reload_event(self._revision))
+        return True
 
     # ---- the pump --------------------------------------------------------------------------
 
@@ -351,6 +412,19 @@ class EventHandlers(HandlerGroup):
         return f"event: cluster\ndata: {json_text(payload)}\n".encode()
 
 
+def _reload_event(revision: int) -> _ServicesEvent:
+    """Returns the event that makes the client reload all services."""
+    return _ServicesEvent(RowChanges(revision, (), (), reset=True))
+
+
+def _readable(permissions: UserPermissions | None, prefix: bytes) -> object:
+    """Returns a value that is equal for permissions that read the same keys with a prefix."""
+    stop = prefix_end(prefix)
+    if permissions is None or permissions.readable.covers(prefix, stop or OPEN):
+        return None
+    return permissions.readable.within(prefix, stop), permissions.readable.mesh_namespaces
+
+
 async def _write(req: ApiRequest, write: WriteChunk, data: bytes) -> None:
     """Writes to a client. Aborts the connection and raises ConnectionResetError if the client stops
     reading."""
@@ -402,12 +476,12 @@ class KeyUpdate(NamedTuple):
 async def watch_keys(
     calls: InProcessCalls,
     caller: CallerInfo,
-    prefix: bytes,
+    spans: Sequence[KeySpan],
     after: int,
     send: Callable[[KeyUpdate], Awaitable[None]],
     newest: Callable[[], int],
 ) -> None:
-    """Sends the changes under a prefix after revision `after`, until canceled or denied.
+    """Sends the changes in some ranges after revision `after`, until canceled or denied.
 
     `newest` returns the store's current revision.
     """
@@ -415,11 +489,15 @@ async def watch_keys(
 
     async def take(message: bytes) -> None:
         small = len(message) <= limits.EVENT_VALUE_BYTES_MAX
-        await send(_read_cached(message) if small else _read(message))
+        update = _read_cached(message) if small else _read(message)
+        if update.event and len(spans) > 1:
+            # Other ranges may have earlier changes. Only a progress notification covers them all.
+            update = update._replace(revision=0)
+        await send(update)
 
     while True:
         try:
-            await calls.session(method, _requests(prefix, after), caller, take)
+            await calls.session(method, _requests(spans, after), caller, take)
         except _CompactedError:
             # The missed changes have been compacted.
             after = newest()
@@ -437,11 +515,12 @@ class _CompactedError(ConnectionError):
     """The watch's revision was compacted, so it must restart."""
 
 
-async def _requests(prefix: bytes, after: int) -> AsyncIterator[bytes]:
-    create = WatchCreateRequest(
-        key=prefix or b"\0", range_end=prefix_end(prefix) or b"\0", start_revision=after + 1
-    )
-    yield WatchRequest(create_request=create).SerializeToString()
+async def _requests(spans: Sequence[KeySpan], after: int) -> AsyncIterator[bytes]:
+    for start, stop in spans:
+        create = WatchCreateRequest(
+            key=start or b"\0", range_end=stop or OPEN, start_revision=after + 1
+        )
+        yield WatchRequest(create_request=create).SerializeToString()
     while True:
         await asyncio.sleep(limits.KEEPALIVE_S)
         yield WatchRequest(progress_request=WatchProgressRequest()).SerializeToString()

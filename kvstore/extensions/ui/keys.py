@@ -8,10 +8,11 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from kvstore.api.context import ExtensionContext
+from kvstore.api.store import StoreApi
 from kvstore.base.extension import contributed
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
-from kvstore.extensions.ui.response import UiApiError, json_text, respond, respond_json
+from kvstore.extensions.ui.response import UiApiError, json_list, json_text, respond, respond_json
 from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.http.headers import parse_unsigned
 from kvstore.frontends.http.response import Response
@@ -26,10 +27,14 @@ from kvstore.pb.rpc_pb2 import (
     TxnRequest,
 )
 from kvstore.registry.authorization import PRINCIPAL
-from kvstore.store.statemachine.auth.permissions import UserPermissions
+from kvstore.store.statemachine.auth.permissions import OPEN, KeyRanges, UserPermissions
+from kvstore.store.statemachine.namespaces import MESH_ROOT, end_of
 from kvstore.store.statemachine.tables import prefix_end
 
 _KV: Final = "/etcdserverpb.KV/"
+
+type KeySpan = tuple[bytes, bytes | None]
+"""The first key of a range, and the first key after it or None."""
 
 
 def key_json(key: bytes) -> dict[str, str]:
@@ -79,10 +84,17 @@ class KeyHandlers(HandlerGroup):
         prefix, delimiter = req.key("prefix"), req.key("delimiter")
         start, limit = max(_cursor(req.text("after")), prefix), req.number("limit")
         revision = self._store.revision
-        folders: dict[bytes, str] = {}
+        folders: dict[bytes, Any] = {}
         keys: list[str] = []
         next_cursor = ""
-        for first, stop in _readable(self._access.current_permissions(), start, prefix_end(prefix)):
+        permissions = self._access.current_permissions()
+        spans = await readable_spans(self._store, permissions, prefix)
+        if prefix and not spans:
+            self._access.permit_read(PRINCIPAL.get(), prefix, prefix_end(prefix) or OPEN)
+        for first, stop in spans:
+            if stop is not None and stop <= start:
+                continue
+            first = max(first, start)
             remaining = limit - len(folders) - len(keys)
             if remaining <= 0:
                 next_cursor = _write_cursor(first)
@@ -90,7 +102,10 @@ class KeyHandlers(HandlerGroup):
             level = await self._list_level((first, stop), len(prefix), delimiter, remaining)
             async for folder in time_sliced(level.folders):
                 # A folder may span several readable ranges.
-                folders.setdefault(folder.prefix, json_text(_folder(folder)))
+                if (earlier := folders.get(folder.prefix)) is not None:
+                    count, more = earlier.count + folder.count, earlier.more or folder.more
+                    folder = folder._replace(count=count, more=more)
+                folders[folder.prefix] = folder
             async for key, it in time_sliced(level.keys):
                 fields = {
                     **key_json(key),
@@ -104,7 +119,7 @@ class KeyHandlers(HandlerGroup):
                 )
                 break
         return respond_json(
-            f'{{"revision":{revision},"folders":[{",".join(folders.values())}],'
+            f'{{"revision":{revision},"folders":{await json_list(folders.values(), _folder)},'
             f'"keys":[{",".join(keys)}],"next":{json_text(next_cursor)}}}'.encode()
         )
 
@@ -153,9 +168,7 @@ class KeyHandlers(HandlerGroup):
             {"revision": self._store.revision, "versions": versions_json, "next": next_cursor}
         )
 
-    async def _list_level(
-        self, span: tuple[bytes, bytes | None], cut: int, delimiter: bytes, limit: int
-    ) -> Any:
+    async def _list_level(self, span: KeySpan, cut: int, delimiter: bytes, limit: int) -> Any:
         return await self._store.read_async(
             lambda view: view.list_level(span, cut, delimiter, limit),
             copies=limits.LISTED_KEY_COPIES,
@@ -230,11 +243,28 @@ def _text_of(value: bytes) -> str | None:
         return None
 
 
-def _readable(
-    permissions: UserPermissions | None, start: bytes, stop: bytes | None
-) -> list[tuple[bytes, bytes | None]]:
-    """Returns the parts of a range that the client may read."""
-    return [(start, stop)] if permissions is None else permissions.readable.within(start, stop)
+async def readable_spans(
+    store: StoreApi, permissions: UserPermissions | None, prefix: bytes
+) -> list[KeySpan]:
+    """Returns the ranges of the keys with a prefix that a client may read."""
+    stop = prefix_end(prefix)
+    if permissions is None or permissions.readable.covers(prefix, stop or OPEN):
+        return [(prefix, stop)]
+    readable = permissions.readable
+    if readable.mesh_namespaces and (MESH_ROOT.startswith(prefix) or prefix.startswith(MESH_ROOT)):
+        # A namespace's grant covers every kind of mesh resource, so the stored keys tell the kinds.
+        span = MESH_ROOT, end_of(MESH_ROOT)
+        kinds = await store.read_async(
+            lambda view: view.list_level(span, len(MESH_ROOT), b"/", limits.KEYS_DEFAULT),
+            linearizable=False,
+        )
+        starts = [
+            kind.prefix + namespace + b"/"
+            for kind in kinds.folders
+            for namespace in readable.mesh_namespaces
+        ]
+        readable = KeyRanges([*readable.without(()), *((each, end_of(each)) for each in starts)])
+    return readable.within(prefix, stop)
 
 
 def _write_cursor(key: bytes | None) -> str:

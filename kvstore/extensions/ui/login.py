@@ -7,11 +7,13 @@ from http.cookies import SimpleCookie
 from typing import Any
 
 from kvstore.api.access import AccessApi
+from kvstore.base.audit_events import LOGIN
 from kvstore.base.audit_notes import note_kind
 from kvstore.extensions.ui.request import ApiRequest, reject
 from kvstore.extensions.ui.response import respond
 from kvstore.frontends.http.request import Request
 from kvstore.frontends.http.response import Response
+from kvstore.registry.authorization import PRINCIPAL
 
 
 class LoginHandlers:
@@ -31,10 +33,20 @@ class LoginHandlers:
         fields = await req.string_fields("user", "password")
         if not fields.get("user"):
             reject("user is required", 'Send {"user": "…", "password": "…"}.')
-        note_kind(None)  # the Authenticate RPC records the login
-        token = await self._access.log_in(fields["user"], fields.get("password", ""), req.caller)
+        token = await self._log_in(req, fields["user"], fields.get("password", ""))
         cookie = self._set_cookie(token, {"secure": req.request.channel.secure})
         return respond({"user": fields["user"], "token": token}, headers=cookie)
+
+    async def _log_in(self, req: ApiRequest, user: str, password: str) -> str:
+        """Returns a token for a user. One of the user's long-lived tokens can replace the password,
+        which not every user has."""
+        holder = self._access.holder_of(password)
+        if holder is not None and holder.user == user:
+            PRINCIPAL.set(holder)
+            note_kind(LOGIN)
+            return password
+        note_kind(None)  # the Authenticate RPC records the login
+        return await self._access.log_in(user, password, req.caller)
 
     async def logout(self, req: ApiRequest) -> Response:
         """POST /logout"""

@@ -20,7 +20,7 @@ from kvstore.frontends.http.bodies import parse_body
 from kvstore.frontends.http.headers import content_type, is_json, parse_unsigned
 from kvstore.model.fields import InstanceName, ServiceName
 from kvstore.model.names import check_instance_id, check_label
-from kvstore.registry.authorization import may_read
+from kvstore.registry.authorization import permit_service
 
 Value = str | int | bool | bytes
 
@@ -89,9 +89,7 @@ def reject(message: str, do: str = "Correct the request.") -> NoReturn:
 
 def permit(access: AccessApi, service: ServiceName) -> None:
     """Raises unless the client currently has read permission on the whole service."""
-    permissions = access.current_permissions()
-    if permissions is not None and not may_read(permissions, service):
-        raise permissions.error
+    permit_service(access.current_permissions(), service)
 
 
 class HandlerGroup:

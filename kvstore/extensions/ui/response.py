@@ -121,6 +121,8 @@ def to_api_error(error: EtcdError) -> UiApiError:
             "--auto-compaction-quota-percent=0, also compact, defragment, and clear the alarm: "
             "kvstore alarm disarm"
         )
+    if error.detail:
+        do = f"{error.detail[0].upper()}{error.detail[1:]}."
     message = error.message
     for prefix in _PREFIXES:
         message = message.removeprefix(prefix)

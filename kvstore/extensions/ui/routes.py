@@ -279,7 +279,8 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
         "login",
         "POST",
         "/login",
-        "Log in and get a token. The response also sets it as a cookie.",
+        "Log in and get a token. The response also sets it as a cookie. One of the user's "
+        "long-lived tokens can replace the password.",
         schemas.LOGGED_IN,
         body=schemas.LOGIN,
         is_open=True,

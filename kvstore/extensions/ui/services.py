@@ -22,6 +22,7 @@ from kvstore.registry.explanations import ExplainContext, explain
 from kvstore.registry.limits import RESPONSE_COPIES
 from kvstore.registry.lookups import LookupResult
 from kvstore.registry.selection import EVERYTHING, HEALTHY, Selection
+from kvstore.registry.visibility import service_filter
 
 
 class ServiceHandlers(HandlerGroup):
@@ -39,6 +40,7 @@ class ServiceHandlers(HandlerGroup):
         """GET /services"""
         namespace, after = req.text("namespace"), req.text("after")
         if namespace:
+            service_filter(self._access.current_permissions(), namespace)  # raises if unreadable
             await self._registry.require_known_namespace(namespace)
         matches = await self._service_list.rows(self._access.current_permissions)
         revision = self._service_list.revision

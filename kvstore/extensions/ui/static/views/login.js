@@ -31,7 +31,7 @@ export function login(page, _error, onLogin) {
       h("label", {}, "User",
         h("input", { name: "user", required: true, autocomplete: "username", autocapitalize: "none",
           spellcheck: "false", ref: (el) => queueMicrotask(() => el.focus()) })),
-      h("label", {}, "Password",
+      h("label", {}, "Password or token",
         h("input", { name: "password", type: "password", required: true,
           autocomplete: "current-password" })),
       h("p", { class: "login-error", role: "alert" }, errorMessage),
