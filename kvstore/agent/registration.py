@@ -361,7 +361,7 @@ class Registration:
         if final and not self._was_registered:
             self.rejected = True
             raise RegistrationRejectedError(
-                f"the cluster rejected {self._instance.name}: {error.message}"
+                f"the cluster rejected {self._instance.name}: {error.explanation}"
             ) from None
         if self._unavailable_since is None:
             self._unavailable_since = now
@@ -371,7 +371,7 @@ class Registration:
                 if final or error.code is Code.FAILED_PRECONDITION
                 else "is unavailable for",
                 self._instance.name,
-                error.message,
+                error.explanation,
             )
 
     def _note_success(self, now: float) -> None:

@@ -41,9 +41,10 @@ def load(
             return load(cluster, keys, prefix)
         except client.KvError as error:
             if len(keys) == 1 and isinstance(error, client.PermissionDeniedError):
+                detail = f"\n  {error.detail}" if error.detail else ""
                 raise CliError(
                     f"cannot read {keys[0].decode(errors='replace')!r}: permission denied; grant "
-                    "read and write permission, because the selected keys depend on it"
+                    f"read and write permission, because the selected keys depend on it{detail}"
                 ) from None
             # Halving also finds the key that is denied.
             if len(keys) == 1 or not (

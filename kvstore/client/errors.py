@@ -98,13 +98,14 @@ class KvError(EtcdError):
         self.outcome_known = False
 
     def __str__(self) -> str:
-        """Returns the message, adding the endpoint to transport errors, where gRPC omits it."""
+        """Returns the message with its detail, or with the endpoint of a transport error, where
+        gRPC omits it."""
         is_transport_error = self.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
         omit_endpoint = self.message.startswith("etcdserver:") or self.endpoint in self.message
         return (
             f"{self.message} ({self.endpoint})"
             if is_transport_error and not omit_endpoint
-            else self.message
+            else self.explanation
         )
 
     def __repr__(self) -> str:

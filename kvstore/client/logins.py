@@ -134,10 +134,10 @@ class Login:
 
     def explain(self, error: KvError) -> None:
         """Adds a note with the user and the remedy to an authentication or permission error."""
+        if error.detail:  # which is part of the error's text
+            return
         subject = f"user {self.user!r}" if self.user else "this client's token"
-        if error.detail:
-            error.add_note(error.detail)
-        elif isinstance(error, LoginError):
+        if isinstance(error, LoginError):
             error.add_note(
                 f"login failed for {subject}; check the password, and use set_login() to update a "
                 "running client"

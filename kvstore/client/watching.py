@@ -28,6 +28,7 @@ from kvstore.client.errors import (
     WatchCompacted,
     from_status,
 )
+from kvstore.client.keys import NUL
 from kvstore.client.limits import WATCH_FRAGMENTS_MAX
 from kvstore.client.values import Event, RangeResult, WatchResponse, event, header
 from kvstore.errors import Code
@@ -101,6 +102,13 @@ class WatchCursor:
     def revision_request(self) -> Unary[RangeResult]:
         """Returns a linearizable read, whose revision is at least any that a client has seen."""
         return operations.range(self._create.key, count_only=True)
+
+    def permission_request(self) -> Unary[RangeResult]:
+        """Returns a read that needs the same permission as the watch."""
+        create = self._create
+        return operations.range(
+            create.key or NUL, range_end=create.range_end, count_only=True, serializable=True
+        )
 
     def check_revision(self, result: RangeResult) -> None:
         """Raises WatchCompacted if the cluster's revision is lower than the watch has seen."""

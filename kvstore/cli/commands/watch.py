@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import click
 
 from kvstore import client
+from kvstore.base.sanitize import escape_unprintable
 from kvstore.cli.context import Session, as_bytes, text_input
 from kvstore.cli.exits import ERROR, INTERRUPTED, INVALID_INPUT, CliError, bad_args, print_error
 from kvstore.cli.go_format import quoted
@@ -163,6 +164,8 @@ class _WatchPrinter:
 
         with self._printing:
             click.echo(f"watch was canceled ({end.message})", err=True)
+            if end.detail:
+                click.echo(f"  {escape_unprintable(end.detail)}", err=True)
             compacted = getattr(end, "compact_revision", 0)
             last = pb.WatchResponse(canceled=True, compact_revision=compacted)
             self._session.printer.show("watch", last)

@@ -11,7 +11,7 @@ import grpc
 from kvstore.client.aio.connection import AsyncConnection, AsyncStreamLoop
 from kvstore.client.aio.platform import CLOSED_CHANNEL
 from kvstore.client.aio.updates import AsyncUpdates
-from kvstore.client.errors import KvError, UnavailableError, WatchCanceled
+from kvstore.client.errors import KvError, PermissionDeniedError, UnavailableError, WatchCanceled
 from kvstore.client.transport.endpoints import Endpoint
 from kvstore.client.values import Event, RangeResult, WatchResponse
 from kvstore.client.watching import WATCH, WatchCursor
@@ -142,9 +142,20 @@ class AsyncWatch(AsyncUpdates[WatchResponse]):
                 await self._accept(self._cursor.feed(message))
                 if self._cursor.needs_revision_check:
                     self._cursor.check_revision(await self._read_cluster_revision())
+        except PermissionDeniedError as denial:
+            denial.detail = denial.detail or await self._read_denial_detail()
+            return denial
         except CLOSED_CHANNEL as closed:
             return UnavailableError(str(closed))
         return UnavailableError("the server closed the watch stream", endpoint=endpoint.text)
+
+    async def _read_denial_detail(self) -> str:
+        """Returns the missing permission. A canceled watch cannot name it, but a read does."""
+        try:
+            await self._connection.call(self._cursor.permission_request())
+        except KvError as error:
+            return error.detail
+        return ""
 
     async def _read_cluster_revision(self) -> RangeResult:
         try:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore.api.context import Component, ExtensionContext
 from kvstore.base.async_import import load
-from kvstore.errors import PERMISSION_DENIED, Code, EtcdError
+from kvstore.errors import Code, EtcdError
 from kvstore.extensions.consul.federation.credentials import UnusableFileError
 from kvstore.extensions.consul.federation.datacenters import (
     NEAREST,
@@ -121,8 +121,8 @@ class ConsulService(RpcService):
                 "authentication is disabled, so all requests are allowed; run `kvstore auth enable`"
             )
             raise EtcdError(Code.FAILED_PRECONDITION, text)
-        if context.access.permissions(call.principal) is not None:
-            raise PERMISSION_DENIED  # authentication was enabled after the request arrived
+        if (permissions := context.access.permissions(call.principal)) is not None:
+            raise permissions.admin_denial()  # authentication was enabled after the request arrived
         await load("kvstore.extensions.consul.acl.store")
         from kvstore.extensions.consul.acl.store import AclStore
 

@@ -55,7 +55,7 @@ def to_api_error(error: EtcdError) -> ApiError:
     """
     if needs_login(error):
         return ApiError(HTTPStatus.UNAUTHORIZED, error.message, _AUTH_CHALLENGE)
-    return ApiError(_STATUSES.get(error.code, HTTPStatus.SERVICE_UNAVAILABLE), error.message)
+    return ApiError(_STATUSES.get(error.code, HTTPStatus.SERVICE_UNAVAILABLE), error.explanation)
 
 
 def error_response(request: Request, api_error: ApiError, time: str) -> Response:

@@ -76,7 +76,6 @@ class AccessPolicy:
         now = self._member.clock()
         if now - self._warned_at < _WARNING_INTERVAL_S:
             return
-        self._warned_at = now
         if principal is None:
             reason = (
                 "it has no user, or its password is wrong; log in with `addauth digest "
@@ -84,12 +83,21 @@ class AccessPolicy:
                 "name, or set --zookeeper-user"
             )
         else:
-            prefix = self.settings.prefix.decode(errors="replace")
-            reason = (
-                f"user {principal.user!r} does not exist, must log in again, or lacks permission "
-                f"for the whole prefix {prefix}"
-            )
-        _LOG.warning("denied ZooKeeper client %s: %s", address or "on a local socket", reason)
+            reason = self._missing_permission(principal)
+        if reason:
+            self._warned_at = now
+            _LOG.warning("denied ZooKeeper client %s: %s", address or "on a local socket", reason)
+
+    def _missing_permission(self, principal: Principal) -> str:
+        """Returns why a user may not read or change the tree, or "" if the user may do both."""
+        try:
+            if (granted := self.access.permissions(principal)) is not None:
+                granted.in_tree.read(self.settings.prefix, self._end)
+                granted.in_tree.write(self.settings.prefix, self._end)
+        except EtcdError as error:
+            detach(error)
+            return error.detail or f"user {principal.user!r} does not exist or must log in again"
+        return ""
 
 
 class ConnectionAccess:

@@ -308,7 +308,7 @@ class Connection(asyncio.Protocol):
         working = self._task is not None and not self._task.done()
         if (self._closed or not (established or working)) and now > self._handshake_deadline:
             if self._session is not None and self._permissions.admitted and not self.may_read:
-                self._listener.policy.warn(self.address, self.principal)
+                self.log_denial()
             self._drop("timeout")
         elif self._waiting_since and now - self._waiting_since > read_timeout_s(len(self._input)):
             self._drop("timeout")
@@ -384,6 +384,10 @@ class Connection(asyncio.Protocol):
     def warn(self, message: str) -> None:
         """Logs a problem with this client, at a limited rate."""
         self._listener.warn(self.address, message)
+
+    def log_denial(self) -> None:
+        """Logs the permission that this client lacks, at a limited rate."""
+        self._listener.policy.warn(self.address, self.principal)
 
     def log_slow(self, request: Request, took_s: float, size: int, sent: int | None) -> None:
         """Adds a request to the log of slow requests."""

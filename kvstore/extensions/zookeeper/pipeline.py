@@ -65,6 +65,9 @@ class Client(Protocol):
     def warn(self, message: str) -> None:
         """Logs why a request fails, which ZooKeeper's error codes cannot express."""
 
+    def log_denial(self) -> None:
+        """Logs the permission that the client lacks."""
+
     def send(self, data: bytes) -> None: ...
 
     def send_now(self, data: bytes) -> None:

@@ -483,6 +483,8 @@ class Session(Pipeline):
     async def _deny(self, auth: AuthState) -> None:
         """Denies the oldest request, or leaves it in the queue if `auth` was outdated."""
         outdated = await self._access.is_outdated(auth)
+        if not outdated:
+            self.client.log_denial()
         self._complete(lambda: None if outdated else self._respond(Code.NO_AUTH))
 
     def _is_forbidden(self, request: Request) -> Job[bool]:

@@ -18,13 +18,14 @@ import kvstore.pb.v3election_pb2
 import kvstore.pb.v3lock_pb2
 from kvstore.base.audit_notes import note_api, note_error, note_kind
 from kvstore.base.tasks import running
-from kvstore.errors import CANCELED, PERMISSION_DENIED, Code, EtcdError, detach
+from kvstore.errors import CANCELED, DETAIL_METADATA, PERMISSION_DENIED, Code, EtcdError, detach
 from kvstore.frontends.etcd_json import limits
 from kvstore.frontends.etcd_json.decoding import read
 from kvstore.frontends.etcd_json.encoding import chunks, write
 from kvstore.frontends.etcd_json.request import FLAT_OBJECT, BodyReader, caller_of
 from kvstore.frontends.grpc.call import BidiMethod, Method, MethodTable, StreamMethod, UnaryMethod
 from kvstore.frontends.grpc.http2.messages import too_large
+from kvstore.frontends.grpc.http2.responses import header_text
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls, Send
 from kvstore.frontends.grpc.limits import REQUEST_OVERHEAD_BYTES
 from kvstore.frontends.grpc.service import message_types
@@ -422,6 +423,8 @@ def _response(error: EtcdError, text: str) -> Response:
     headers = dict(TYPE_HEADERS)
     if error.code is Code.UNAUTHENTICATED:
         headers["WWW-Authenticate"] = error.message
+    if error.detail:
+        headers[DETAIL_METADATA] = header_text(error.detail).decode()
     return Response(status=_STATUS[error.code], headers=headers, body=text.encode())
 
 

@@ -169,7 +169,7 @@ def test_long_lived_token_acts_as_its_user_until_revoked(cluster: Cluster, root:
     with Client(cluster.endpoints, token=secret) as client:
         with pytest.raises(PermissionDeniedError) as denied:
             client.get("k")
-        assert "has no role" in denied.value.__notes__[0]
+        assert "user 'cy' lacks read permission on the key k" in str(denied.value)
         assert client.call(users.user_get("cy")) == ()
         root.call(users.token_revoke("probe"))
         with pytest.raises(Exception, match="invalid auth token"):

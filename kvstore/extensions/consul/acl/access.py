@@ -131,7 +131,7 @@ class Authorizer:
                 Code.PERMISSION_DENIED,
                 f"the request needs permission '{resource}:{level.name.lower()}', or the token of "
                 "a user with the root role. Send a token in X-Consul-Token",
-            )
+            ).with_detail(permissions.admin_denial().detail)
         self.require(resource, name, level)
 
     def require_registration(self, instance: Instance, spellings: Iterable[str]) -> None:

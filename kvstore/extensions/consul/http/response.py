@@ -238,5 +238,5 @@ def to_api_error(error: EtcdError) -> ApiError:
         Code.RESOURCE_EXHAUSTED: HTTPStatus.TOO_MANY_REQUESTS,
     }.get(error.code, HTTPStatus.INTERNAL_SERVER_ERROR)
     if status is HTTPStatus.FORBIDDEN:
-        return ApiError(status, f"Permission denied: {error.message}")
+        return ApiError(status, f"Permission denied: {error.explanation}")
     return ApiError(status, error.message)

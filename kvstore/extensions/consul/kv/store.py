@@ -369,8 +369,8 @@ class KeyStore:
                 meter = result_meter()
                 revision, pending = await meter.build(partial(self._read_state, operations, meter))
             # The read may have caught up with a change to users.
-            if self._access.state is not auth and self._denied(operations):
-                raise PERMISSION_DENIED
+            if self._access.state is not auth and (denials := self._denials(operations)):
+                raise denials[0][1]
             outcome = await run_sliced(pending.steps(operations))
             # Other operations have required a permission that includes reading.
             if not verbs.isdisjoint(READING) and (rules := self._authorizer.rules) is not None:
@@ -432,7 +432,12 @@ class KeyStore:
             note_kind(None)
 
     def _denied(self, operations: Sequence[KvOperation]) -> list[tuple[int, PreconditionError]]:
-        denied: list[tuple[int, PreconditionError]] = []
+        denials = self._denials(operations)
+        return [(position, DeniedError(to_api_error(error).text)) for position, error in denials]
+
+    def _denials(self, operations: Sequence[KvOperation]) -> list[tuple[int, EtcdError]]:
+        """Returns the position and the error of each operation that the client may not run."""
+        denied: list[tuple[int, EtcdError]] = []
         if not self._access.enabled:
             return denied
         has_rules = self._authorizer.rules is not None
@@ -443,7 +448,7 @@ class KeyStore:
             try:
                 self.permit(each.key, tree=each.verb in TREES, writing=writing)
             except EtcdError as error:
-                denied.append((position, DeniedError(to_api_error(error).text)))
+                denied.append((position, error.copy()))
         return denied
 
     async def _read_state(

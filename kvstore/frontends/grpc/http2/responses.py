@@ -59,7 +59,8 @@ def _percent_encode(text: str) -> bytes:
     )
 
 
-def _header_text(text: str) -> bytes:
+def header_text(text: str) -> bytes:
+    """Percent-encodes a text for a header, and truncates it if it is too long."""
     encoded = _percent_encode(text)
     if len(encoded) <= limits.MESSAGE_TEXT_BYTES:
         return encoded
@@ -69,7 +70,7 @@ def _header_text(text: str) -> bytes:
 def _status(code: Code, text: str) -> list[Field]:
     fields: list[Field] = [(b"grpc-status", b"%d" % code)]
     if text:
-        fields.append((b"grpc-message", _header_text(text)))
+        fields.append((b"grpc-message", header_text(text)))
     return fields
 
 
@@ -97,7 +98,7 @@ def final_block(error: EtcdError | None, *, started: bool) -> bytes:
         return OK_TRAILERS if started else _OK
     extra: tuple[Field, ...] = ()
     if error.detail:
-        extra = ((DETAIL_METADATA.encode(), _header_text(error.detail)),)
+        extra = ((DETAIL_METADATA.encode(), header_text(error.detail)),)
     if started:
         return trailers(error.code, error.message, extra)
     return trailers_only(error.code, error.message, 200, extra)

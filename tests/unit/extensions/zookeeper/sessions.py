@@ -45,6 +45,9 @@ class FakeClient:
     def warn(self, message: str) -> None:
         self.warnings.append(message)
 
+    def log_denial(self) -> None:
+        """The log is tested on a real connection."""
+
     def send(self, data: bytes) -> None:
         assert not self.closed
         self.frames.append(data[4:])
