@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from kvstore.agent import limits
@@ -43,20 +44,21 @@ from kvstore.model.checks.spec import Check, CommandProbe, GrpcProbe, HttpProbe,
 _KINDS = ("http", "tcp", "grpc", "cmd", "ttl")
 
 
-def read_config(path: Path) -> AgentConfig:
-    """Reads a configuration file. Raises ConfigError, or OSError if it is unreadable."""
+def read_config(path: Path, namespace: str = "default") -> AgentConfig:
+    """Reads a configuration file, whose services are in `namespace` unless they name another.
+    Raises ConfigError, or OSError if it is unreadable."""
     try:
-        return _config(read_yaml(path, limits.FILE_BYTES_MAX), str(path))
+        return _config(read_yaml(path, limits.FILE_BYTES_MAX), str(path), namespace)
     except DocumentError as error:
         raise ConfigError(str(error)) from None
 
 
-def _config(root: SourceNode | None, source: str) -> AgentConfig:
+def _config(root: SourceNode | None, source: str, namespace: str) -> AgentConfig:
     if root is None:
         raise DocumentError(f"{source}: the file is empty; it needs a list of services")
     fields = Fields(root)
     config = AgentConfig(
-        services=fields.take("services", _services),
+        services=fields.take("services", partial(_services, namespace)),
         cluster=_cluster(fields),
         command=fields.take("command", SourceNode.strings, ()),
         stop_timeout_s=fields.take("stop_timeout", _seconds, limits.DEFAULT_STOP_TIMEOUT_S),
@@ -147,8 +149,8 @@ def _cluster(fields: Fields) -> ClusterConfig:
 # ---- services ------------------------------------------------------------------------------
 
 
-def _services(node: SourceNode) -> tuple[ServiceConfig, ...]:
-    services = tuple(each.read(_service) for each in node.items())
+def _services(namespace: str, node: SourceNode) -> tuple[ServiceConfig, ...]:
+    services = tuple(each.read(partial(_service, namespace)) for each in node.items())
     if not services:
         raise node.error("at least one service is required")
     if len(services) > limits.SERVICES_MAX:
@@ -156,7 +158,7 @@ def _services(node: SourceNode) -> tuple[ServiceConfig, ...]:
     return services
 
 
-def _service(node: SourceNode) -> ServiceConfig:
+def _service(namespace: str, node: SourceNode) -> ServiceConfig:
     fields = Fields(node)
     if ("port" in fields) == ("ports" in fields):
         raise fields.error("set exactly one of port and ports")
@@ -165,7 +167,7 @@ def _service(node: SourceNode) -> ServiceConfig:
     config = ServiceConfig(
         service=fields.take("service", _label),
         ports=ports or {"main": fields.take("port", _port)},
-        namespace=fields.take("namespace", _label, "default"),
+        namespace=fields.take("namespace", _label, namespace),
         id=fields.take("id", SourceNode.text, ""),
         address=fields.take("address", SourceNode.text, ""),
         ttl_s=fields.take("ttl", _ttl, limits.DEFAULT_TTL_S),

@@ -81,17 +81,19 @@ class Importer:
         client: AsyncClient,
         origin: str,
         now_ms: Callable[[], int],
-        prefix: bytes = DEFAULT_PREFIX,
+        namespace: str | None = DEFAULT_NAMESPACE,
         *,
         trust_empty: bool = False,
     ) -> None:
-        """`now_ms` returns the Unix time. All imported instances are stored under `prefix`.
+        """`now_ms` returns the Unix time. All instances are imported into `namespace`, or each
+        into its own if that is None.
 
         Set `trust_empty` if the source reports missing permissions as an error, never as an empty
         list.
         """
         self._client = client
-        self._prefix = prefix
+        self._namespace = namespace
+        self._prefix = SERVICES_PREFIX + (f"{namespace}/".encode() if namespace else b"")
         self._origin = origin
         self._now_ms = now_ms
         self._trust_empty = trust_empty
@@ -103,6 +105,9 @@ class Importer:
     async def copy(self, snapshot: SourceSnapshot, *, dry_run: bool = False) -> ImportPlan:
         """Creates, updates and removes copies to match `snapshot`. With `dry_run`, only returns the
         plan."""
+        if self._namespace is not None:
+            instances = (each._replace(namespace=self._namespace) for each in snapshot.instances)
+            snapshot = snapshot._replace(instances=tuple(instances))
 
         def make_plan(local: dict[InstanceName, LocalInstance]) -> ImportPlan:
             return plan(

@@ -161,7 +161,7 @@ class KubernetesAgent:
             services, slices, pods, settings.cluster, selector, needed, self._prepare
         )
         importer = Importer(
-            self._client, self._origin, self._now_ms, SERVICES_PREFIX, trust_empty=True
+            self._client, self._origin, self._now_ms, namespace=None, trust_empty=True
         )
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(pods.run())

@@ -8,9 +8,24 @@ import click
 
 from kvstore import client
 from kvstore.cli.context import Session, read_input
-from kvstore.cli.exits import bad_args
+from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.options import ClientGroup
 from kvstore.cli.printers import emit
+from kvstore.cli.service_output.arguments import namespace_option
+from kvstore.errors import Code
+
+_namespace = namespace_option(None, "Namespace, whose secrets are named NAMESPACE/NAME.")
+
+
+def _prefix(namespace: str | None) -> str:
+    """Returns the start of the names of a namespace's secrets."""
+    return f"{namespace}/" if namespace else ""
+
+
+def _full_name(namespace: str | None, name: str) -> str:
+    if not name:
+        raise bad_args("the secret name is required")
+    return _prefix(namespace) + name
 
 
 @click.group(
@@ -30,9 +45,10 @@ def secret() -> None:
         "kvstore secret put tls-key < server.key",
     )
 )
+@_namespace
 @click.argument("name")
 @click.pass_obj
-def put(session: Session, /, name: str) -> None:
+def put(session: Session, /, name: str, namespace: str | None) -> None:
     """Store a secret read from standard input or a prompt.
 
     The value is not accepted as an argument, because other users could see it in the process list.
@@ -43,38 +59,52 @@ def put(session: Session, /, name: str) -> None:
         text = read_input()
     if not text:
         raise bad_args("the secret is empty")
-    session.call(client.secrets.put(name, text))
+    session.call(client.secrets.put(_full_name(namespace, name), text))
     emit(("OK",))
 
 
 @secret.command(examples=("kvstore secret get tls-key > server.key",))
+@_namespace
 @click.argument("name")
 @click.pass_obj
-def get(session: Session, /, name: str) -> None:
+def get(session: Session, /, name: str, namespace: str | None) -> None:
     """Print a secret's raw value."""
-    text: bytes = session.call(client.secrets.get(name)).text
+    try:
+        text: bytes = session.call(client.secrets.get(_full_name(namespace, name))).text
+    except client.KvError as error:
+        if not (namespace and error.code is Code.NOT_FOUND):
+            raise
+        raise CliError(
+            f"secret {name!r} not found in namespace {namespace}; to read a secret by its full "
+            "name, use -n '*'"
+        ) from None
     click.echo(text, nl=sys.stdout.isatty())
 
 
-@secret.command("list", examples=("kvstore secret list", "kvstore secret list -w json"))
+@secret.command("list", examples=("kvstore secret list", "kvstore secret list -n shop -w json"))
+@_namespace
 @click.pass_obj
-def list_(session: Session, /) -> None:
-    """List secrets and the ID of the key that encrypts each."""
-    response = session.call(client.secrets.secrets())
+def list_(session: Session, /, namespace: str | None) -> None:
+    """List the secrets that you may read, and the ID of the key that encrypts each."""
+    prefix = _prefix(namespace)
+    operation = client.secrets.secrets(prefix=prefix)
+    found = operation.convert(session.call(operation))
+    keys = {name.removeprefix(prefix): key for name, key in found.items()}
     if session.output_format == "json":
         from kvstore.cli.service_output.present import show_json
 
-        show_json([{"name": each.name, "key": each.key} for each in response.secrets])
+        show_json([{"name": name, "key": key} for name, key in keys.items()])
         return
-    emit(f"{each.name}\t{each.key or 'not encrypted'}" for each in response.secrets)
+    emit(f"{name}\t{key or 'not encrypted'}" for name, key in keys.items())
 
 
 @secret.command(examples=("kvstore secret delete db-password",))
+@_namespace
 @click.argument("name")
 @click.pass_obj
-def delete(session: Session, /, name: str) -> None:
+def delete(session: Session, /, name: str, namespace: str | None) -> None:
     """Delete a secret."""
-    session.printer.show("del", session.call(client.secrets.delete(name)))
+    session.printer.show("del", session.call(client.secrets.delete(_full_name(namespace, name))))
 
 
 @secret.command(examples=("kvstore secret reencrypt",))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import click
@@ -15,21 +16,48 @@ from kvstore.model.fields import DEFAULT_NAMESPACE
 _COMPLETION_TIMEOUT_S = 1.0
 """Short, because the user is waiting for tab completion."""
 EVERY_NAMESPACE = "*"
+NAMESPACE_VARIABLE = "KVSTORE_NAMESPACE"
 
 
 def namespace_option(
     default: str | None = DEFAULT_NAMESPACE, help_text: str = "Namespace of the service."
 ) -> Decorator:
-    """Returns a decorator that adds `-n`/`--namespace`. A default of None means all namespaces."""
+    """Returns a decorator that adds `-n`/`--namespace`, which overrides `KVSTORE_NAMESPACE`.
+
+    A default of None is for commands that can cover all namespaces. They receive None if no
+    namespace is selected, and "" for `EVERY_NAMESPACE`.
+    """
+    if default is None:
+        help_text += f"  ['{EVERY_NAMESPACE}' selects all namespaces]"
     return click.option(
         "-n",
         "--namespace",
         default=default,
         show_default=default is not None,
+        envvar=NAMESPACE_VARIABLE,
+        show_envvar=True,
         metavar="NAME",
         help=help_text,
+        callback=partial(_read_namespace, default),
         shell_complete=_complete_namespaces,
     )
+
+
+def _read_namespace(
+    default: str | None, ctx: click.Context, param: click.Parameter, value: str | None
+) -> str | None:
+    if value != EVERY_NAMESPACE:
+        return value or default
+    if default is not None:
+        raise click.BadParameter(f"this command needs one namespace, not '{value}'", ctx, param)
+    return ""
+
+
+def namespace_of_service(namespace: str | None) -> str:
+    """Returns the namespace of a named service, for a command that otherwise covers all."""
+    if namespace == "":
+        raise bad_args(f"SERVICE needs one namespace, not '{EVERY_NAMESPACE}'; select it with -n")
+    return namespace or DEFAULT_NAMESPACE
 
 
 def service_argument(*, required: bool = True) -> Decorator:

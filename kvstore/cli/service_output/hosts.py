@@ -10,11 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvstore.cli.exits import CliError
 from kvstore.cli.service_output.arguments import EVERY_NAMESPACE
-from kvstore.client import KvError, PermissionDeniedError
+from kvstore.client import KvError
 from kvstore.client.registry.results import AckSummary, DrainResult
-from kvstore.client.registry.values import DEFAULT_NAMESPACE, Health, Instance, Selection, Status
+from kvstore.client.registry.values import Health, Instance, Selection, Status
 from kvstore.errors import Code
 from kvstore.model.checks.addresses import is_ip
 
@@ -48,39 +47,18 @@ def _normal(host: str) -> str:
 
 def instances_at(
     client: Client, names: Sequence[str], namespace: str | None
-) -> tuple[list[Instance], list[str]]:
-    """Returns the instances whose address is in `names`, and the namespaces that could not be read.
-
-    A `namespace` of None searches all namespaces.
-    """
-
-    hidden = []
-    try:
-        instances = _read(client, namespace or EVERY_NAMESPACE)
-    except PermissionDeniedError:
-        if namespace is not None:
-            raise
-        instances = []
-        try:
-            namespaces = {DEFAULT_NAMESPACE, *client.registry.list_namespaces()}
-        except PermissionDeniedError:
-            raise CliError(
-                "permission denied for listing namespaces; select one with --namespace"
-            ) from None
-        for each in sorted(namespaces):
-            try:
-                instances += _read(client, each)
-            except PermissionDeniedError:
-                hidden.append(each)
-    matching = [each for each in instances if _normal(each.address) in names]
-    return sorted(matching, key=lambda each: each.name), hidden
-
-
-def _read(client: Client, namespace: str) -> list[Instance]:
+) -> tuple[list[Instance], bool]:
+    """Returns the instances whose address is in `names`, and whether the user may read only some of
+    the services. Without a `namespace`, it searches all namespaces."""
     selection = Selection(health=Health.ALL)
-    with client.registry.watch(namespace=namespace, selection=selection) as watch:
+    with client.registry.watch(
+        namespace=namespace or EVERY_NAMESPACE, selection=selection
+    ) as watch:
         first = watch.get()
-        return [] if first is None else list(first.snapshot)
+    if first is None:
+        return [], False
+    matching = [each for each in first.snapshot if _normal(each.address) in names]
+    return sorted(matching, key=lambda each: each.name), first.is_filtered
 
 
 def drain_targets(instances: Iterable[Instance], *, undo: bool) -> list[Instance]:

@@ -263,14 +263,19 @@ def events(result: HistoryResult, *, with_service: bool) -> TableView:
                 format_time(each.time_ms),
                 str(each.event.revision),
                 Cell(each.event.event, EVENT_COLORS.get(each.event.event, "")),
-                (f"{each.event.instance.service}/" if with_service else "")
-                + each.event.instance.id,
+                _qualified_id(each.event.instance) if with_service else each.event.instance.id,
                 _status_after(each.event),
                 reason_text(each.event.reason),
             ]
             for each in ordered
         ],
     )
+
+
+def _qualified_id(instance: Instance) -> str:
+    """Returns an instance's ID after its service, and after its namespace unless that is the
+    default."""
+    return str(instance.name).removeprefix("default/")
 
 
 def _status_after(event: InstanceEvent) -> Cell:

@@ -19,7 +19,7 @@ import pytest
 from kvstore.agent.importer.http_client import SourceClient, SourceCredentials
 from kvstore.agent.importer.importer import Importer, apply_changes
 from kvstore.agent.importer.plan import ImportPlan, InstanceChange
-from kvstore.client import AsyncClient
+from kvstore.client import AsyncClient, users
 from kvstore.client.registry import Health, Instance, Selection, Status
 from kvstore.extensions.eureka.importer import EurekaSource
 from kvstore.model.names import InstanceName, instance_key
@@ -89,6 +89,29 @@ async def found(client: AsyncClient, service: str) -> list[Instance]:
 
 async def statuses(client: AsyncClient, service: str) -> list[Status]:
     return [each.status for each in await found(client, service)]
+
+
+@in_real_time("starts processes")
+async def test_a_team_imports_into_its_namespace(tmp_path: Path) -> None:
+    with make_cluster(tmp_path) as cluster:
+        async with FakeConsul("secret").running() as consul, AsyncClient(cluster.endpoints) as here:
+            await consul.register("web-1", "web")
+            source = ("--from=consul", consul.url, "--source-token=secret")
+            _, err = await run(cluster, *source, "-n", "pay", code=1)
+            assert "there is no namespace 'pay'" in err
+            await here.registry.create_namespace("pay")
+            await here.call(users.role_grant_namespace("pay", "pay", write=True))
+            for name in ("root", "pay"):
+                await here.call(users.user_add(name, None))
+                await here.call(users.user_grant_role(name, name))
+            token = await here.call(users.token_create("pay"))
+            await here.call(users.auth_enable())
+            variables = {"KVSTORE_TOKEN": token, "KVSTORE_NAMESPACE": "pay"}
+            async with AsyncClient(cluster.endpoints, token=token) as team:
+                await run(cluster, *source, code=0, **variables)
+                assert len(await team.registry.get_instances("web", namespace="pay")) == 1
+                await run(cluster, "--clean", code=0, **variables)
+                assert not await team.registry.get_instances("web", namespace="pay")
 
 
 @in_real_time("starts processes")

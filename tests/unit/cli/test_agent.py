@@ -24,7 +24,7 @@ PER_SERVICE_OPTIONS = [
     option
     for option in RUN.params
     if isinstance(option, click.Option) and not isinstance(option, GlobalOption)
-    if option.name not in ALLOWED_WITH_CONFIG
+    if option.name not in (*ALLOWED_WITH_CONFIG, "namespace")  # the default for the file
     if option.opts[0] not in ("--listen-consul", *LISTENER_FLAGS)
 ]
 

@@ -21,6 +21,7 @@ from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import (
     ClientCommand,
 )
+from kvstore.cli.service_output.arguments import namespace_option
 from kvstore.model.addresses import is_wildcard
 
 if TYPE_CHECKING:
@@ -60,7 +61,7 @@ _CONTAINER_EXAMPLES = (
     metavar="NAME",
     help="Register each container's own address on this Docker network.",
 )
-@click.option("--namespace", default="default", show_default=True, help="Namespace to register in.")
+@namespace_option(help_text="Namespace to register in.")
 @click.option("--zone", default="", help="Availability zone of this host.")
 @click.option("--region", default="", help="Region of this host.")
 @click.option(

@@ -46,6 +46,7 @@ from kvstore.cli.options import (
     GlobalOption,
     explicit_globals,
 )
+from kvstore.cli.service_output.arguments import namespace_option
 from kvstore.model.addresses import is_wildcard
 
 if TYPE_CHECKING:
@@ -102,7 +103,7 @@ def _options_of(group: Iterable[AgentAddon]) -> OptionDecorator:
     default="",
     help="Address to advertise.  [default: the local address used to reach the cluster]",
 )
-@click.option("--namespace", default="default", show_default=True, help="Namespace to register in.")
+@namespace_option(help_text="Namespace to register in.")
 @click.option(
     "--ttl",
     default="10s",
@@ -297,11 +298,12 @@ def _config(
     elif options["config"] is not None:
         from kvstore.agent.config_file import read_config
 
-        _reject_other_options("config", _AGENT_WIDE)
+        _reject_other_options("config", _AGENT_WIDE | {"namespace"})
         if options["config"].is_dir() or options["config"].suffix == ".hcl":
             hints = "".join(f"; {each.source_hint}" for each in _SOURCES)
             raise ConfigError(f"--config: {options['config']} is not a YAML file{hints}")
-        config = read_config(options["config"])
+        namespace = parse_flag("--namespace", check_label, options["namespace"])
+        config = read_config(options["config"], namespace)
         if command:
             config = replace(config, command=command)
     elif not options["service"]:

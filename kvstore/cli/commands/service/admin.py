@@ -28,7 +28,7 @@ def namespace() -> None:
 @namespace.command("list", examples=("kvstore service namespace list",))
 @click.pass_obj
 def _list(session: Session, /) -> None:
-    """List all namespaces."""
+    """List the namespaces that you may read."""
     result = call_registry(session, operations.list_namespaces())
     print_result(
         session, list(result), views.TableView(("namespace",), [[each] for each in result])

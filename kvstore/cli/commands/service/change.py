@@ -12,6 +12,7 @@ from kvstore.cli.printers import emit
 from kvstore.cli.service_output import hosts, json_output, views
 from kvstore.cli.service_output.arguments import (
     instance_argument,
+    namespace_of_service,
     namespace_option,
     service_argument,
 )
@@ -27,7 +28,6 @@ from kvstore.cli.service_output.present import (
 from kvstore.client.registry import operations
 from kvstore.client.registry.results import DrainResult
 from kvstore.client.registry.values import (
-    DEFAULT_NAMESPACE,
     Health,
     Instance,
     Selection,
@@ -143,7 +143,7 @@ def drain(
     operation = operations.drain(
         service,
         instance or "",
-        namespace=namespace or DEFAULT_NAMESPACE,
+        namespace=namespace_of_service(namespace),
         reason=reason,
         wait=wait,
         undo=undo,
@@ -173,10 +173,12 @@ def _drain_host(
 ) -> None:
     check_format(session)
     names = hosts.resolve_names(host)
-    targets, hidden = hosts.instances_at(session.client, names, namespace)
+    targets, is_filtered = hosts.instances_at(session.client, names, namespace)
     on_host, targets = targets, hosts.drain_targets(targets, undo=undo)
-    if hidden:
-        print_notes(f"skipped for lack of read permission: {', '.join(hidden)}")
+    if namespace:
+        print_notes(f"searched only namespace {namespace}; use -n '*' for all")
+    if is_filtered:
+        print_notes("searched only the services that you may read")
     if not undo and len(targets) < len(on_host):
         print_notes(f"skipped {len(on_host) - len(targets)} already out of service")
     if not targets:

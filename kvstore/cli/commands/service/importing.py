@@ -18,7 +18,9 @@ from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.import_sources import SourceKind
 from kvstore.cli.options import ServiceCommand, enumerated, with_options
 from kvstore.cli.passwords import wipe
+from kvstore.cli.service_output.arguments import namespace_option
 from kvstore.cli.service_output.present import now_ms, print_notes
+from kvstore.model.names import DEFAULT_NAMESPACE, check_label
 
 if TYPE_CHECKING:
     from kvstore.agent.importer.importer import Importer
@@ -56,6 +58,7 @@ _HELP: Final = (
 @click.option(
     "--from", "kind", type=click.Choice(list(_KINDS)), help="Type of the source registry."
 )
+@namespace_option(help_text="Namespace to import the instances into.")
 @click.option(
     "--follow", is_flag=True, help="Keep synchronizing until interrupted, for a gradual migration."
 )
@@ -103,6 +106,7 @@ def import_(session: Session, /, url: str, kind: str | None, **options: Any) -> 
 def _check(url: str, kind: str | None, options: dict[str, Any]) -> None:
     """Rejects invalid flag combinations."""
     forms = enumerated([f"--from {name} URL" for name in _KINDS], "or") or "an extension"
+    check_label(options["namespace"], "namespace")
     if bool(url) != bool(kind):
         raise bad_args(f"--from and URL must be specified together; use {forms}")
     if options["clean"] and options["follow"]:
@@ -124,17 +128,20 @@ async def _run(session: Session, kind: SourceKind | None, options: dict[str, Any
         from kvstore.agent.importer.importer import Importer
     from kvstore.cli.service_output.import_report import ImportReporter
 
-    dry_run = options["dry_run"]
+    dry_run, namespace = options["dry_run"], options["namespace"]
     reporter = ImportReporter(
         session.output_format, dry_run=dry_run, accepted=options.get("accept", ())
     )
     async with session.connect_async() as client:
-        importer = Importer(client, kind.origin if kind else "", now_ms)
+        importer = Importer(client, kind.origin if kind else "", now_ms, namespace)
         if kind is None or options["clean"]:
             reporter.report(await importer.clean(dry_run=dry_run), totals=True)
-            for each in () if dry_run else _KINDS.values():
+            # Only an import into the default namespace copies more than instances.
+            for each in () if dry_run or namespace != DEFAULT_NAMESPACE else _KINDS.values():
                 await each.clean(client, kind.origin if kind else "")
             return
+        if namespace != DEFAULT_NAMESPACE:
+            await client.registry.list_services(namespace=namespace)  # fails if it does not exist
         try:
             async with kind.open(client, reporter) as source:
                 if options["follow"]:

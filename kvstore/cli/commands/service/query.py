@@ -12,8 +12,10 @@ from kvstore.cli.context import Session
 from kvstore.cli.exits import bad_args
 from kvstore.cli.service_output import json_output, views
 from kvstore.cli.service_output.arguments import (
+    EVERY_NAMESPACE,
     caller_options,
     instance_argument,
+    namespace_of_service,
     namespace_option,
     selection,
     selection_options,
@@ -32,7 +34,7 @@ from kvstore.cli.service_output.present import (
 from kvstore.cli.service_output.times import parse_moment
 from kvstore.client.registry import operations
 from kvstore.client.registry.instances import Health, Selection
-from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
+from kvstore.model.fields import ServiceName
 
 _DEFAULT_EVENTS = 100
 """Default number of events that `history` shows."""
@@ -51,7 +53,7 @@ _EVENTS_MAX = 10_000
 @click.argument("prefix", default="")
 @click.pass_obj
 def list_(session: Session, /, namespace: str | None, prefix: str) -> None:
-    """List services, by default in all namespaces."""
+    """List the services that you may read, by default in all namespaces."""
     result = call_registry(
         session, operations.list_services(namespace=namespace or "", prefix=prefix)
     )
@@ -143,7 +145,7 @@ def explain(
         "kvstore service history payment --at 5m                     # instances five minutes ago",
     )
 )
-@namespace_option()
+@namespace_option(None, "Namespace.  [default: `default` with SERVICE, otherwise all]")
 @click.option(
     "--at", metavar="TIME", help="Show the instances at this time (UTC), or this long ago."
 )
@@ -169,7 +171,7 @@ def history(
     /,
     service: str | None,
     instance: str | None,
-    namespace: str,
+    namespace: str | None,
     at: str | None,
     revision: int | None,
     from_revision: int,
@@ -191,7 +193,7 @@ def history(
         operations.history(
             service or "",
             instance or "",
-            namespace=namespace if service else DEFAULT_NAMESPACE,
+            namespace=namespace_of_service(namespace) if service else namespace or EVERY_NAMESPACE,
             time_ms=None if at is None else at_ms,
             revision=revision,
             from_revision=from_revision,

@@ -14,6 +14,7 @@ from kvstore.cli.printers import emit
 from kvstore.cli.service_output import json_output, views
 from kvstore.cli.service_output.arguments import (
     EVERY_NAMESPACE,
+    namespace_of_service,
     namespace_option,
     selection,
     selection_options,
@@ -88,7 +89,7 @@ def watch(
     selected = selection(options)
     stream = session.client.registry.watch(
         service or "",
-        namespace=namespace or ("default" if service else EVERY_NAMESPACE),
+        namespace=namespace_of_service(namespace) if service else namespace or EVERY_NAMESPACE,
         selection=selected,
         after_revision=rev,
         subscriber=subscriber,

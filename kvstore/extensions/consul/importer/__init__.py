@@ -8,6 +8,7 @@ import click
 
 from kvstore.cli.exits import bad_args
 from kvstore.cli.import_sources import HttpSourceKind
+from kvstore.model.fields import DEFAULT_NAMESPACE
 
 if TYPE_CHECKING:
     from kvstore.agent.importer.http_client import SourceClient
@@ -66,11 +67,15 @@ class ConsulSourceKind(HttpSourceKind):
 
         options, dry_run = self._options, self._options["dry_run"]
         self._keys = KeyImporter(http, client, reporter, self.origin, options["prefix"], dry_run)
+        copy_keys = self._keys.copy if options["keys"] and not options["follow"] else None
+        if options["namespace"] != DEFAULT_NAMESPACE:
+            # Consul's API does not serve this namespace, so nodes, ACLs and queries have no use.
+            return ConsulSource(http, copy_keys, nodes=None)
         source = ConsulSource(
             http,
             AclImporter(http, client, reporter, dry_run=dry_run, follow=options["follow"]).copy,
             self._keys.copy_queries,
-            self._keys.copy if options["keys"] and not options["follow"] else None,
+            copy_keys,
             nodes=NodeImporter(client, self.origin, dry_run=dry_run),
         )
         warn_of_keys = dry_run and not options["keys"]

@@ -54,7 +54,7 @@ class ConsulSource:
         self,
         http: SourceClient,
         *copiers: Callable[[], Awaitable[dict[str, str]]] | None,
-        nodes: NodeImporter,
+        nodes: NodeImporter | None,
     ) -> None:
         """The `copiers` run before each read, and return more paths to watch with their indexes."""
         self._http, self._copiers, self._nodes = http, copiers, nodes
@@ -105,6 +105,8 @@ class ConsulSource:
         complete = sees_servers == self._saw_servers and not any(
             each.headers.get(_FILTERED) == "true" for each in (catalog, *responses)
         )
+        if self._nodes is None:
+            return SourceSnapshot(tuple(instances), skipped, complete)
         failed = {_node(each).name for each in entries if _checks(each).get(ALIVE) == "critical"}
         hosts = await self._nodes.switched(failed)
         switched = frozenset(each.name for each in instances if node_of(each) in hosts)
@@ -115,7 +117,8 @@ class ConsulSource:
         """Waits until a blocking query reports a change, or an instance is added or removed here.
         Raises SourceError or EtcdError."""
         self._queries = {each: self._query(*each) for each in self._indexes.items() if each[1]}
-        with running(self._nodes.changed()) as local:
+        local_changes = () if self._nodes is None else (self._nodes.changed(),)
+        with running(*local_changes) as local:
             tasks = *local, *self._queries.values()
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             await asyncio.gather(*done)

@@ -11,7 +11,6 @@ from typing import Any, cast
 
 import pytest
 
-from kvstore.cli.exits import CliError
 from kvstore.cli.service_output import hosts
 from kvstore.client import KvError, PermissionDeniedError
 from kvstore.client.registry import (
@@ -50,12 +49,7 @@ class Registry:
         if namespace not in self.readable:
             raise PermissionDeniedError("no")
         found = [each for each in ALL if namespace in ("*", each.namespace)]
-        yield SimpleNamespace(get=lambda: SimpleNamespace(snapshot=found))
-
-    def list_namespaces(self) -> list[str]:
-        if "namespaces" not in self.readable:
-            raise PermissionDeniedError("no")
-        return ["bank", "default", "shop"]
+        yield SimpleNamespace(get=lambda: SimpleNamespace(snapshot=found, is_filtered=False))
 
     def drain(self, service: str, id: str, *, namespace: str, **_: Any) -> DrainResult:
         if service == "cart":
@@ -98,17 +92,14 @@ def test_host_is_resolved_to_all_its_names(monkeypatch: pytest.MonkeyPatch) -> N
 def test_instances_are_found_in_readable_namespaces() -> None:
     names = ("10.0.0.7", "web-1.example", "fd00::7")
 
-    def found(*readable: str, namespace: str | None = None) -> tuple[list[str], list[str]]:
-        there, hidden = hosts.instances_at(client(*readable), names, namespace)
-        return [each.service for each in there], hidden
+    def found(*readable: str, namespace: str | None = None) -> list[str]:
+        there, _ = hosts.instances_at(client(*readable), names, namespace)
+        return [each.service for each in there]
 
-    assert found("*") == (["six", "payment", "cart"], [])
-    assert found("namespaces", "default", "shop") == (["payment", "cart"], ["bank"])
-    assert found("shop", namespace="shop") == (["cart"], [])
+    assert found("*") == ["six", "payment", "cart"]
+    assert found("shop", namespace="shop") == ["cart"]
     with pytest.raises(PermissionDeniedError):
         found("shop", namespace="bank")
-    with pytest.raises(CliError, match="--namespace"):
-        found("default")
 
 
 def test_failures_are_reported_and_other_instances_drained() -> None:
