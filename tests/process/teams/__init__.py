@@ -1,0 +1,1 @@
+"""Several teams on one cluster."""
