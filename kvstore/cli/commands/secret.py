@@ -13,13 +13,20 @@ from kvstore.cli.options import ClientGroup
 from kvstore.cli.printers import emit
 from kvstore.cli.service_output.arguments import namespace_option
 from kvstore.errors import Code
+from kvstore.model.fields import DEFAULT_NAMESPACE
 
 _namespace = namespace_option(None, "Namespace, whose secrets are named NAMESPACE/NAME.")
 
 
 def _prefix(namespace: str | None) -> str:
-    """Returns the start of the names of a namespace's secrets."""
-    return f"{namespace}/" if namespace else ""
+    """Returns the start of the names of a namespace's secrets.
+
+    The agent sets `KVSTORE_NAMESPACE=default` for applications that know nothing of namespaces, and
+    that must not rename their secrets.
+    """
+    source = click.get_current_context().get_parameter_source("namespace")
+    is_implied = namespace == DEFAULT_NAMESPACE and source is click.core.ParameterSource.ENVIRONMENT
+    return f"{namespace}/" if namespace and not is_implied else ""
 
 
 def _full_name(namespace: str | None, name: str) -> str:
@@ -72,7 +79,7 @@ def get(session: Session, /, name: str, namespace: str | None) -> None:
     try:
         text: bytes = session.call(client.secrets.get(_full_name(namespace, name))).text
     except client.KvError as error:
-        if not (namespace and error.code is Code.NOT_FOUND):
+        if not (_prefix(namespace) and error.code is Code.NOT_FOUND):
             raise
         raise CliError(
             f"secret {name!r} not found in namespace {namespace}; to read a secret by its full "

@@ -152,7 +152,7 @@ class PendingRenewals:
             self._leases.keep_alive(lease_id, caller.done)
         result = await caller.outcome
         if isinstance(result, EtcdError):
-            raise EtcdError(result.code, result.message, outcome_known=result.outcome_known)
+            raise result.copy()
         return result != 0
 
     async def extend(self, lease_id: int, permitted: bool) -> bool:
