@@ -162,7 +162,7 @@ def test_team_sees_and_revokes_only_what_is_its_own(teams):
         ("set --of-user typo --rate 1", 1, "user name not found"),
         ("set -n default --rate 1", 128, "needs a limit on bytes, keys or instances"),
         ("set --user root:x --rate 1", 128, "--of-user (--user logs in)"),
-        ("set --prefix /a/ --bytes 1,5MB", 1, "is not a size"),
+        ("set --prefix /a/ --bytes 1,5MB", 128, "is not a size"),
         ("remove --prefix /a/", 1, "prefix '/a/' has no quota"),
     ],
 )
@@ -178,8 +178,8 @@ def test_metrics_name_a_bounded_number_of_subjects_including_the_fullest(teams):
         text = response.read().decode()
     limits = dict(re.findall(r'kvstore_usage_limit.*name="(/many.*)",resource="bytes". (.*)', text))
     assert SUBJECTS_MAX <= len(limits) <= 2 * SUBJECTS_MAX
-    assert limits["/many/0/"] == "8.0"
-    assert 'kvstore_usage{kind="prefix",name="/many/0/",resource="bytes"} 8.0' in text
+    assert limits["/many/0/"] == "8"
+    assert 'kvstore_usage{kind="prefix",name="/many/0/",resource="bytes"} 8\n' in text
 
 
 def test_user_rotates_its_own_token_until_that_expires(teams):

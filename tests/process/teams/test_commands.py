@@ -181,3 +181,9 @@ def test_a_team_holds_an_election_that_a_reader_observes(pay: User, caller: User
         leadership = client.election(name).campaign("me")
         assert next(iter(reader.election(name).observe())).value == b"me"
         leadership.resign()
+
+
+def test_agent_without_a_namespace_does_not_rename_secrets(member, monkeypatch):
+    monkeypatch.setenv("KVSTORE_NAMESPACE", "default")
+    assert member.root.must("secret", "get", "global") == "global"
+    assert "not found in namespace" in member.root.error("secret", "get", "global", "-n", "default")
