@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.frontends.grpc.member_barrier import MemberBarrier
 from kvstore.frontends.grpc.raft_position import fetch_position
-from kvstore.store.member.maintenance import cleanup
+from kvstore.store.member.maintenance import cleanup, wall_clocks
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
@@ -76,16 +76,16 @@ class MemberApi:
 
     def median_wall_ms(self) -> Awaitable[int]:
         """Returns the median Unix time of the members, which is right if most of them are."""
-        return cleanup.median_clock_ms(self._member)
+        return wall_clocks.median_clock_ms(self._member)
 
     def earliest_wall_ms(self) -> Awaitable[int]:
         """Returns the earliest Unix time of the members, so that nothing is deleted too early."""
-        return cleanup.earliest_clock_ms(self._member)
+        return wall_clocks.earliest_clock_ms(self._member)
 
-    def ages(self, trusted_s: float = 0.0) -> cleanup.Ages:
+    def ages(self, trusted_s: float = 0.0) -> wall_clocks.Ages:
         """Returns a new measure of the age of stored timestamps, which clock jumps do not
         affect."""
-        return cleanup.Ages(self._member, trusted_s)
+        return wall_clocks.Ages(self._member, trusted_s)
 
     # ---- leadership ------------------------------------------------------------------------
 

@@ -11,7 +11,6 @@ from kvstore.registry.health.checker import HealthChecker
 from kvstore.registry.health.expiry import ExpiryManager
 from kvstore.registry.history import History
 from kvstore.registry.service import RegistryService
-from kvstore.store.member.maintenance.cleanup import serve_clock
 
 if TYPE_CHECKING:
     from kvstore.store.member.member import Member
@@ -47,7 +46,6 @@ class Registry:
     def start(self) -> None:
         """Attaches to the member, loads the catalog and starts the background tasks."""
         self.member.attach_overlay(self)
-        serve_clock(self.member)
         self.catalog.load()
         if self.health_checker is not None:
             self.health_checker.start()

@@ -19,10 +19,11 @@ from kvstore.extensions.consul.acl.store import AclStore
 from kvstore.extensions.consul.kv.orphans import delete_orphaned_notes
 from kvstore.extensions.mesh.services import retention
 from kvstore.extensions.zookeeper.reaper import SCAN_INTERVAL_S
-from kvstore.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
+from kvstore.pb.rpc_pb2 import AuthUserAddRequest, CompactionRequest, DeleteRangeRequest, PutRequest
 from kvstore.registry import limits as registry_limits
 from kvstore.store.member.users import MEMBER, AuthChange
 from kvstore.store.statemachine import CommandKind
+from kvstore.store.statemachine.features import TEAMS
 from kvstore.store.statemachine.znodes.types import Create, CreateMode, Delete, Reap, SetData
 from tests.support.event_loops import on_loop
 from tests.support.internals import runtime_of
@@ -54,6 +55,7 @@ CASES = {
     "store/member/core.py": "test_deposed_leader_expires_and_compacts_nothing",
     "store/member/maintenance/maintenance.py": "test_deposed_leader_expires_and_compacts_nothing",
     "store/member/maintenance/space_manager.py": "test_deposed_leader_expires_and_compacts_nothing",
+    "store/member/maintenance/team_upkeep.py": "test_token_is_deleted_by_the_earliest_clock",
     "registry/health/expiry.py": "test_deposed_leader_expires_and_compacts_nothing",
     "registry/health/checker.py": "test_replaced_checker_reports_nothing",
     "extensions/consul/checks/expiry.py": "test_consul_reaper_spares_what_has_recovered",
@@ -88,6 +90,7 @@ WITHOUT_SUCH_TASKS = {
     ),
     *("extensions/consul/catalog/registration.py", "store/member/users.py"),
     *("store/member/writes/admission.py", "api/store.py"),
+    "frontends/grpc/services/tokens.py",
     # It only clears an alarm, after a majority has just confirmed its history.
     "store/member/maintenance/corruption_checker.py",
     # They only add or update.
@@ -189,6 +192,22 @@ async def test_failed_agent_is_removed_by_the_earliest_clock(tmp_path, monkeypat
             await asyncio.sleep(3)
             assert len(await api.get("health/service/db")) == left
         assert "n" not in [each["Node"] for each in await api.get("catalog/nodes")]
+
+
+@pytest.mark.patches
+@on_loop
+async def test_token_is_deleted_by_the_earliest_clock(tmp_path):
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
+        leader, follower = (await cluster.leader()).member, (await cluster.follower()).member
+        await leader.maintenance.features.demand(TEAMS)
+        user = AuthUserAddRequest(name="pay", options={"no_password": True})
+        await leader.users.change(AuthChange.USER_ADD, user.SerializeToString(), MEMBER)
+        token = ["pay", "pay", b"hash", 3600, leader.wall_ms() + 3_600_000]
+        await leader.users.change(AuthChange.TOKEN_CREATE_EXPIRING, msgpack.packb(token), MEMBER)
+        for member, left in ((leader, ["pay"]), (follower, [])):
+            move_clock(member, YEAR_MS)
+            await asyncio.sleep(3)
+            assert list(leader.users.state.tokens) == left
 
 
 @pytest.mark.patches

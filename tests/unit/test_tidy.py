@@ -217,7 +217,7 @@ HANDLES = {
     ("kvstore.frontends.dns.authorization", "AuthorizedCatalog"),
     ("kvstore.frontends.grpc.keys", "AsyncKV"),
     ("kvstore.registry.cached_lookups", "CachedLookups"),
-    ("kvstore.store.member.maintenance.cleanup", "Ages"),
+    ("kvstore.store.member.maintenance.wall_clocks", "Ages"),
 }
 """The results of the API's operations that only their constructors tie to the member."""
 

@@ -63,7 +63,7 @@ from kvstore.registry.health.self_preservation import (
 )
 from kvstore.registry.lifecycle import HeartbeatState, after_heartbeat_state, expired
 from kvstore.store.member.callbacks import awaited
-from kvstore.store.member.maintenance.cleanup import median_clock_ms
+from kvstore.store.member.maintenance.wall_clocks import median_clock_ms
 from kvstore.store.statemachine import (
     ABSENT,
     ANY_REVISION,

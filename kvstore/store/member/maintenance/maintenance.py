@@ -37,6 +37,7 @@ from kvstore.store.member.maintenance.feature_negotiator import FeatureNegotiato
 from kvstore.store.member.maintenance.history_hashes import HistoryHashes
 from kvstore.store.member.maintenance.space_manager import SpaceManager
 from kvstore.store.member.maintenance.team_upkeep import TeamUpkeep
+from kvstore.store.member.maintenance.wall_clocks import serve_clock
 from kvstore.store.member.membership.join_checker import JoinChecker
 from kvstore.store.member.membership.propagation import MembershipPropagation
 from kvstore.store.member.membership.protection import PortProtection
@@ -127,6 +128,7 @@ class Maintenance:
         self.join_checker = JoinChecker(member, runtime)
         self.relay = LearnerRelay(member, runtime)
         self.staleness = StalenessLimit(member)
+        serve_clock(member)
         self.quota = runtime.core.quota
         self.quota.subscribe_to_full(lambda: self.alarm_soon(rpc_pb2.NOSPACE))
         self._defrag = AutoDefrag(runtime)

@@ -9,6 +9,7 @@ from typing import Final
 import msgpack
 
 from kvstore.store.member.maintenance.feature_negotiator import FeatureNegotiator
+from kvstore.store.member.maintenance.wall_clocks import earliest_clock_ms
 from kvstore.store.member.roles import WritingMember
 from kvstore.store.statemachine import MEMBER, AuthChange
 from kvstore.store.statemachine.auth.changes import change_payload
@@ -44,8 +45,11 @@ class TeamUpkeep:
 
     async def _delete_expired_tokens(self) -> None:
         """Members reject an expired token by themselves. Deleting it also ends its streams."""
-        member, now_ms = self._member, self._member.wall_ms()
-        if 0 < member.machine.auth.next_token_expiry_ms <= now_ms:
+        member = self._member
+        expiry_ms = member.machine.auth.next_token_expiry_ms
+        if not 0 < expiry_ms <= member.wall_ms():
+            return
+        if expiry_ms <= (now_ms := await earliest_clock_ms(member)):
             payload = change_payload(AuthChange.TOKENS_EXPIRE, msgpack.packb(now_ms))
             await member.write_async(CommandKind.AUTH_CHANGE, payload, MEMBER)
 
