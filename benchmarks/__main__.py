@@ -26,6 +26,7 @@ TOOLS = {
     "expiry": Tool("expiry.main", "the delay from a deadline to its event, beside etcd"),
     "operations": Tool("operations.main", "backups, compaction and catching up, beside etcd"),
     "comparison": Tool("comparison.main", "runs discovery, etcd-tool, scenarios and expiry"),
+    "teams": Tool("teams.main", "one team's latency while another floods, beside etcd"),
     "million": Tool("million", "memory, startup and heavy requests with a million keys"),
     "learners": Tool("learners", "the leader's CPU time per put with many learners"),
     "audit": Tool("audit", "the CPU time that the audit log adds to a put"),

@@ -44,8 +44,8 @@ def _method(path: str, message: bytes, offsets: tuple[int, ...], writes: int) ->
     return Method(path, (*parts, message), offsets, writes)
 
 
-def put(value_bytes: int) -> Method:
-    request = rpc_pb2.PutRequest(key=key_of(_PLACEHOLDER), value=value_of(value_bytes))
+def put(value_bytes: int, prefix: bytes = b"") -> Method:
+    request = rpc_pb2.PutRequest(key=prefix + key_of(_PLACEHOLDER), value=value_of(value_bytes))
     return _method("/etcdserverpb.KV/Put", request.SerializeToString(), (0,), 1)
 
 

@@ -1,0 +1,1 @@
+"""Measures what teams on one cluster cost each other."""
