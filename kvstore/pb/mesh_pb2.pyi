@@ -416,3 +416,44 @@ class CallPolicy(_message.Message):
     outliers: Outliers
     requests_max: int
     def __init__(self, shares: _Optional[_Iterable[_Union[Share, _Mapping]]] = ..., elsewhere: _Optional[_Iterable[str]] = ..., timeout_ms: _Optional[int] = ..., attempts: _Optional[int] = ..., attempt_timeout_ms: _Optional[int] = ..., backoff_ms: _Optional[int] = ..., balance: _Optional[_Union[Balance, str]] = ..., prefers_near: _Optional[bool] = ..., outliers: _Optional[_Union[Outliers, _Mapping]] = ..., requests_max: _Optional[int] = ...) -> None: ...
+
+class TrafficRequest(_message.Message):
+    __slots__ = ("namespace",)
+    NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    namespace: str
+    def __init__(self, namespace: _Optional[str] = ...) -> None: ...
+
+class TrafficReport(_message.Message):
+    __slots__ = ("key", "value", "mod_revision")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    MOD_REVISION_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    value: bytes
+    mod_revision: int
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., mod_revision: _Optional[int] = ...) -> None: ...
+
+class TrafficResponse(_message.Message):
+    __slots__ = ("reports",)
+    REPORTS_FIELD_NUMBER: _ClassVar[int]
+    reports: _containers.RepeatedCompositeFieldContainer[TrafficReport]
+    def __init__(self, reports: _Optional[_Iterable[_Union[TrafficReport, _Mapping]]] = ...) -> None: ...
+
+class AddressesRequest(_message.Message):
+    __slots__ = ("services",)
+    SERVICES_FIELD_NUMBER: _ClassVar[int]
+    services: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, services: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class AddressesResponse(_message.Message):
+    __slots__ = ("addresses",)
+    class AddressesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    addresses: _containers.ScalarMap[str, str]
+    def __init__(self, addresses: _Optional[_Mapping[str, str]] = ...) -> None: ...

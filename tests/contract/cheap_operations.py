@@ -113,7 +113,7 @@ REASONS: Final = {
         *_rpcs("Auth", "UserGet UserList RoleGet RoleList"),
         *_rpcs("Tokens", "List"),
         *_rpcs("Secrets", "List"),
-        *_rpcs("Mesh", "Get Lint Explain"),
+        *_rpcs("Mesh", "Get Lint Explain GetTraffic AllocateAddresses"),
         *_rpcs("Gateway", "ListPlans ListKeys GetUsage"),
         *_of("consul", "GET acl/policies, GET acl/roles, GET acl/tokens"),
         *_of("ui", "GET /mesh/calls, GET /mesh/policies, GET /mesh/proxies"),

@@ -31,7 +31,9 @@ EXTENSION = Extension(
             "authenticated": "Authorities",
             "admin": "Rotate",
         },
-        "kvstore.mesh.v1.Mesh": {"checked": "Apply Get Delete Lint Explain Follow"},
+        "kvstore.mesh.v1.Mesh": {
+            "checked": "Apply Get Delete Lint Explain Follow GetTraffic AllocateAddresses"
+        },
         "kvstore.gateway.v1.Gateway": {
             "checked": "SetPlan PutPlan ListPlans DeletePlan CreateKey ImportKey ListKeys "
             "ChangePlan RotateKey RevokeKey Apply GetUsage"

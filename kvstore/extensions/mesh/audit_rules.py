@@ -58,6 +58,8 @@ _RPCS: Final = {
         Lint=read("namespace"),
         Explain=read("namespace service"),
         Follow=read("namespace service"),
+        GetTraffic=read("namespace"),
+        AllocateAddresses=change("services", services=list),
     ),
     **service_rules(
         "kvstore.gateway.v1.Gateway",

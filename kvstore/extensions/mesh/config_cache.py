@@ -14,6 +14,7 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
+from kvstore.extensions.mesh.gateway_hostnames import is_fixed_port_key
 from kvstore.extensions.mesh.manifests.parser import decode
 from kvstore.extensions.mesh.names import DEFAULT_SCOPE, Scope, resource_of_key
 from kvstore.extensions.mesh.policy.policies import Policies
@@ -63,8 +64,10 @@ class ConfigCache:
                 yield
 
     def _parse(self, key: bytes, stored: StoredKey) -> _CacheEntry:
+        # The older of two services keeps a gateway port, so an edit must not retain the age.
+        created = stored.revision if is_fixed_port_key(key) else stored.created
         try:
-            resource = decode(key, stored.value, stored.created, self._scope)
+            resource = decode(key, stored.value, created, self._scope)
         except ValidationError as error:
             return _CacheEntry(stored.revision, self._fail_closed(key, stored), str(error))
         return _CacheEntry(stored.revision, resource)

@@ -10,9 +10,9 @@ from kvstore.extensions.mesh.gateway_api.values import KubernetesGateway, Listen
 from kvstore.extensions.mesh.gateway_reports import RunningGateway, credential_error
 from kvstore.extensions.mesh.policy.gateway_selection import serves_listeners
 from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import applies_to
 from kvstore.extensions.mesh.resources.common_types import (
     CREDENTIALS_LABEL,
-    is_visible,
     matches_labels,
 )
 from kvstore.extensions.mesh.resources.gateway import Gateway, Server, ServerTlsMode
@@ -65,7 +65,7 @@ def listener_references(
     running: Sequence[RunningGateway],
 ) -> Iterator[CredentialReference]:
     """Yields a listener's certificates and CA bundle, and its Gateway's client certificate."""
-    gateways = tuple(each for each in running if serves_listeners(each.labels, gateway))
+    gateways = tuple(each for each in running if serves_listeners(each, gateway))
     tls, namespace = server.tls, gateway.name.namespace
     if tls and server.protocol.is_encrypted and tls.mode not in MODES_WITHOUT_CREDENTIALS:
         owner, field = server_field(gateway, server)
@@ -95,7 +95,7 @@ def backend_references(
             gateways = tuple(
                 each
                 for each in (running if credential.files else candidates)
-                if is_visible(rule.spec.export_to, each.namespace)
+                if applies_to(policies, rule, rule.spec.host, each.namespace)
                 and matches_labels(rule.spec.workload_selector, each.labels)
             )
             yield CredentialReference(rule, "spec", credential, gateways, rule.spec.host.name)

@@ -49,7 +49,7 @@ be in camel or snake case. Server-managed fields such as `status` and `uid` are 
 **Services.** `payment`, `payment.shop`, `payment.shop.svc` and `payment.shop.svc.cluster.local` all
 name the service `payment` in the namespace `shop`. The shortest form uses the resource's namespace.
 A two-label host declared by a [ServiceEntry](#serviceentry), such as `httpbin.org`, is not a
-service.
+service in the namespaces to which that entry applies.
 
 **Instance labels**, used by subsets and selectors, are `app` (the service), `version`, and each tag
 with the value `true`. Metadata entries are labels too, and override the others. A
@@ -64,15 +64,56 @@ aliases. Any other pattern with a wildcard, such as `old*`, is not extended to a
 
 **Durations** have the form `100ms`, `5s` or `1h30m`, with a resolution of 1 ms.
 
+## Namespace isolation
+
+A namespace's resources change only its own callers and its own services. A gateway is a caller in
+the namespace in which it runs. Resources in `istio-system` apply to every namespace. These limits
+hold for every stored resource, and `mesh apply` and `mesh lint` warn about those that exceed them.
+Istio does not have them by default.
+
+| resource in `shop` | applies to |
+|---|---|
+| VirtualService, DestinationRule or ServiceEntry for a service in `shop` | all callers |
+| the same for any other host, and a ServiceEntry's `addresses` | callers in `shop` |
+| Gateway of either API | gateways that run in `shop`, or that name it with `--gateway` |
+| VirtualService bound to another namespace's Gateway | its hosts that start with `shop/` or `*/` |
+| route at another namespace's gateway | services in `shop` and external hosts; otherwise 500 |
+| Service, EndpointSlice, WorkloadEntry, BackendTLSPolicy | services in `shop` |
+| Sidecar and security policies | workloads and Gateways in `shop` |
+| IstioOperator | nothing |
+
+A host that starts with `*/` lets every namespace take its requests, so prefer one host per team.
+The [TCP ports of services](gateway.md#built-in-host-names) work in every namespace, but never take
+a port that is in use.
+
+A [ReferenceGrant](gateway-api.md#referencegrant) allows more. This one lets the VirtualServices in
+`shop` change the requests of all callers to `api.pay`, and route to it at gateways:
+
+```yaml
+apiVersion: gateway.networking.k8s.io/v1
+kind: ReferenceGrant
+metadata: {name: shop, namespace: pay}
+spec:
+  from: [{group: networking.istio.io, kind: VirtualService, namespace: shop}]
+  to: [{group: "", kind: Service, name: api}]
+```
+
+With `to: [{group: "", kind: Namespace}]`, the resources in `from` act as if they were in the
+grant's namespace. A gateway's namespace can accept a team's Gateways or ServiceEntries in this way,
+but that team can then change the gateway's other traffic. In `istio-system`, such a grant lifts the
+limits.
+
 ## Precedence
 
 If two resources conflict, the older one wins. `kvstore mesh explain` shows which are hidden.
 
 * **VirtualService**: one per host. An exact host wins over a wildcard, and a longer wildcard over a
-  shorter one. At a gateway all apply, [longest path first](#at-gateways).
+  shorter one. For the same host, the caller's namespace wins, then the service's, one with a
+  ReferenceGrant, and `istio-system`. At a gateway all apply, [longest path first](#at-gateways).
   [Gateway API](gateway-api.md#precedence) routes are treated as VirtualServices.
-* **DestinationRule**: those in the first of these namespaces that has any: the caller's, the
-  service's, `istio-system`. Rules for one host merge their subsets; the oldest traffic policy wins.
+* **DestinationRule**: those in the first namespace in that order that has any. Rules for one host
+  merge their subsets; the oldest traffic policy wins.
+* **ServiceEntry**: one per host, in the same order as a VirtualService.
 * **PeerAuthentication**: the most specific: port, then selector, namespace and mesh. At the same
   level, the oldest applies. If it sets no mode, a newer one can set only `STRICT`; Istio ignores
   the newer one.

@@ -32,6 +32,12 @@ def fixed_port_key(name: ServiceName) -> bytes:
     return GATEWAYS_PREFIX + f"{name.namespace}/{resource_name(name.service)}".encode()
 
 
+def is_fixed_port_key(key: bytes) -> bool:
+    """Returns whether a key is that of some service's Gateway resource."""
+    name = key.rpartition(b"/")[2]
+    return key.startswith(GATEWAYS_PREFIX) and name.startswith(resource_name("").encode())
+
+
 def definition_key(name: ServiceName) -> bytes:
     """Returns the key of the Service resource that defines this name."""
     return MESH_PREFIX + f"service/{name.namespace}/{name.service}".encode()

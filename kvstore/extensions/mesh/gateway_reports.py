@@ -13,8 +13,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse, is_directory_name
-from kvstore.extensions.mesh.names import ResourceName
-from kvstore.extensions.mesh.policy.gateway_selection import serves
 from kvstore.extensions.mesh.policy.workloads import ServiceView
 from kvstore.extensions.mesh.resources.common_types import (
     CREDENTIALS_LABEL,
@@ -145,13 +143,6 @@ def running_gateways(services: Iterable[ServiceView]) -> tuple[RunningGateway, .
         if GATEWAY_LABELS.keys() <= each.labels.keys()  # an application can have this name, too
     )
     return tuple(sorted(found, key=lambda each: (each.namespace, each.id)))
-
-
-def serving(
-    gateways: Iterable[RunningGateway], name: ResourceName, selector: Labels
-) -> tuple[RunningGateway, ...]:
-    """Returns the gateways that serve the Gateway API's Gateway of this name."""
-    return tuple(each for each in gateways if serves(each.labels, name, selector))
 
 
 def credential_error(gateways: Iterable[RunningGateway], credential: Credential) -> str:

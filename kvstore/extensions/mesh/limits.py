@@ -17,6 +17,15 @@ BODY_BYTES_MAX: Final = 1024**2
 
 STATS_INTERVAL_S: Final = 2.0
 """Interval of traffic reports while a client is watching, and of Envoy's histogram flushes."""
+STATS_READ_INTERVAL_S: Final = 1.0
+"""Minimum interval between a member's reads of the traffic reports."""
+VIEWER_LEASE_S: Final = 10
+"""How long agents keep reporting traffic after it was last requested."""
+VIEWER_WRITE_TIMEOUT_S: Final = 2.0
+"""Timeout for writing the keys that enable traffic reports."""
+NAMESPACE_ADDRESSES_MAX: Final = 1_024
+"""Number of sidecar addresses in one namespace beyond which only a user who may write their keys
+gets more. All namespaces share 65,024."""
 STREAM_REPORT_INTERVAL_S: Final = 10.0
 """Interval at which open connections and streams are reported, so that denied ones can be
 closed."""

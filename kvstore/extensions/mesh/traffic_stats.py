@@ -15,11 +15,31 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from kvstore.extensions.mesh.limits import STATS_INTERVAL_S
+from kvstore.model.fields import InstanceName
 
-REPORTS_PREFIX: Final = b"/kvstore/figures/calls/"
-"""The key prefix of the agents' reports."""
-WATCHERS_PREFIX: Final = b"/kvstore/figures/onlookers/"
-"""The key prefix under which readers register their interest in the statistics."""
+NAMESPACES_PREFIX: Final = b"/kvstore/figures/namespaces/"
+"""The prefix of all namespaces' reports and viewers."""
+
+
+class Channel(NamedTuple):
+    """The key prefixes through which viewers and agents exchange statistics."""
+
+    viewers: bytes
+    """Agents report while a leased key exists here, and attach their reports to its lease."""
+    reports: bytes
+
+
+SHARED_CHANNEL: Final = Channel(b"/kvstore/figures/onlookers/", b"/kvstore/figures/calls/")
+"""The channel of version 1.1.0, for all namespaces. Its keys continue with the namespace."""
+OLD_AGENTS_ONLY: Final = b"1.1.0"
+"""The value of a viewer key in the shared channel whose viewer also reads the other channels."""
+
+
+def channel_of(namespace: str) -> Channel:
+    """Returns a namespace's channel, whose keys a grant of that namespace includes."""
+    prefix = NAMESPACES_PREFIX + namespace.encode()
+    return Channel(prefix + b"/viewers/", prefix + b"/calls/")
+
 
 STATS: Final = (
     r"^cluster\.[^.|]+/[^.|]+\|.*\."
@@ -30,6 +50,11 @@ _GRPC_FAILED: Final = frozenset(("2", "4", "12", "13", "14", "15"))
 """UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and DATA_LOSS. The other gRPC
 statuses can be expected outcomes, like HTTP 404."""
 _NAME: Final = re.compile(r"cluster\.([^.|]+)\|([0-9]+)(?:\|([^.|]+))?\.([a-z0-9_.]+)")
+
+_REPORT_KEY: Final = re.compile(
+    r"/kvstore/figures/(?:namespaces/([a-z0-9-]+)/calls|calls/([a-z0-9-]+))/([a-z0-9-]+)/(.+)"
+)
+_NUMBER_MAX: Final = 2**63
 
 
 class Callee(NamedTuple):
@@ -85,7 +110,7 @@ class RequestStats:
             Counter(self.responses) - Counter(before.responses),
             Counter(self.times) - Counter(before.times),
             self.ejected,
-            self.grpc_failed - before.grpc_failed,
+            max(self.grpc_failed - before.grpc_failed, 0),
         )
 
     def quantile_ms(self, share: float) -> float | None:
@@ -170,7 +195,13 @@ class TrafficReport(NamedTuple):
 
 def report_key(namespace: str, service: str, id: str) -> bytes:
     """Returns the key of an instance's report."""
-    return REPORTS_PREFIX + f"{namespace}/{service}/{id}".encode()
+    return channel_of(namespace).reports + f"{service}/{id}".encode()
+
+
+def reporter_of(key: bytes) -> InstanceName | None:
+    """Returns the instance whose report a key in any channel holds, or None for other keys."""
+    found = _REPORT_KEY.fullmatch(key.decode(errors="replace"))
+    return found and InstanceName(found[1] or found[2], found[3], found[4])
 
 
 def write_report(report: TrafficReport) -> str:
@@ -188,19 +219,36 @@ def read_report(text: bytes) -> TrafficReport:
     try:
         seconds, calls = json.loads(text)
         return TrafficReport(
-            float(seconds),
+            _amount(seconds),
             {
-                Callee(str(host), int(port), str(subset)): RequestStats(
-                    {str(kind): int(count) for kind, count in responses.items()},
-                    {float(upper_bound): int(count) for upper_bound, count in times},
-                    int(ejected),
-                    int(grpc_failed),
+                Callee(_printable(host), _count(port), _printable(subset)): RequestStats(
+                    {_printable(kind): _count(count) for kind, count in responses.items()},
+                    {_amount(upper_bound): _count(count) for upper_bound, count in times},
+                    _count(ejected),
+                    _count(grpc_failed),
                 )
                 for host, port, subset, responses, times, ejected, grpc_failed in calls
             },
         )
-    except (ValueError, TypeError, AttributeError) as error:
+    except (ValueError, TypeError, AttributeError, RecursionError) as error:
         raise ValueError(f"invalid traffic report {text!r:.100}: {error}") from None
+
+
+def _amount(value: Any) -> float:
+    """Rejects numbers that would break the sums over all namespaces."""
+    if not 0 <= value < _NUMBER_MAX:
+        raise ValueError("a number is out of range")
+    return float(value)
+
+
+def _count(value: Any) -> int:
+    return int(_amount(value))
+
+
+def _printable(text: Any) -> str:
+    if not text.isprintable():
+        raise ValueError("a name contains control characters")
+    return str(text)
 
 
 _STALE_S: Final = 3 * STATS_INTERVAL_S + 1
@@ -226,32 +274,37 @@ class TrafficReports:
 
     def update(self, kvs: Iterable[Any], now_s: float) -> None:
         """Aggregates the stored reports, ignoring stale ones."""
-        found: dict[tuple[str, Callee], TrafficEdge] = {}
+        self.edges = edges_of(self.current(kvs, now_s).values())
+
+    def current(self, kvs: Iterable[Any], now_s: float) -> dict[InstanceName, Any]:
+        """Returns the last stored report of each instance that is not stale."""
+        found = {}
         before_s, self._seen = self._seen, {}
         for kv in kvs:
             revision, since = before_s.get(kv.key, (0, 0.0))
             since = since if revision == kv.mod_revision else now_s
             self._seen[kv.key] = (kv.mod_revision, since)
-            if now_s - since > _STALE_S:
-                continue
-            try:
-                seconds, by_callee = read_report(kv.value)
-                caller = _caller(kv.key)
-            except ValueError:
-                continue  # written by another version or another client
-            for callee, calls in by_callee.items():
-                before = found.get(
-                    (caller, callee), TrafficEdge(caller, callee, RequestStats(), 0.0)
-                )
-                rate = before.per_second + calls.count / max(seconds, 0.1)
-                found[caller, callee] = TrafficEdge(caller, callee, before.calls + calls, rate)
-        self.edges = list(found.values())
+            if now_s - since <= _STALE_S and (reporter := reporter_of(kv.key)):
+                found[reporter] = kv
+        return found
 
 
-def _caller(key: bytes) -> str:
-    """Returns the caller as `order` or `order.shop`."""
-    namespace, service, _ = key.removeprefix(REPORTS_PREFIX).decode().split("/", 2)
-    return short_host(f"{service}.{namespace}")
+def edges_of(kvs: Iterable[Any]) -> list[TrafficEdge]:
+    """Sums stored reports by calling service and destination."""
+    found: dict[tuple[str, Callee], TrafficEdge] = {}
+    for kv in kvs:
+        if (reporter := reporter_of(kv.key)) is None:
+            continue
+        try:
+            seconds, by_callee = read_report(kv.value)
+        except ValueError:
+            continue  # written by another version or another client
+        caller = short_host(f"{reporter.service}.{reporter.namespace}")
+        for callee, calls in by_callee.items():
+            before = found.get((caller, callee), TrafficEdge(caller, callee, RequestStats(), 0.0))
+            rate = before.per_second + calls.count / max(seconds, 0.1)
+            found[caller, callee] = TrafficEdge(caller, callee, before.calls + calls, rate)
+    return list(found.values())
 
 
 def short_host(host: str) -> str:

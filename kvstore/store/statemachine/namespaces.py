@@ -18,7 +18,6 @@ MESH_ROOT: Final = b"/kvstore/mesh/"
 DECLARATIONS_ROOT: Final = b"/kvstore/namespaces/"
 
 ROOTS: Final = (
-    b"/kvstore/addresses/",
     b"/kvstore/figures/namespaces/",
     b"/kvstore/guards/",
     b"/kvstore/secrets/",

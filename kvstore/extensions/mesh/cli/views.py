@@ -193,7 +193,7 @@ def explanation_notes(response: Any) -> Iterator[str]:
 
 def _unread_note(count: int) -> Iterator[str]:
     if count:
-        yield f"{count} resources were skipped for lack of read permission"
+        yield f"{_count(count, 'resource')} not shown for lack of read permission"
 
 
 def routes(response: Any) -> TableView:

@@ -22,13 +22,14 @@ from kvstore.extensions.mesh.envoy.resources import (
 )
 from kvstore.extensions.mesh.gateway_api.backend_existence import backend_exists
 from kvstore.extensions.mesh.gateway_api.merging import restricted_to
-from kvstore.extensions.mesh.names import DOMAIN, Host, Scope, normalized_host, parse_host
+from kvstore.extensions.mesh.names import DOMAIN, Host, normalized_host
 from kvstore.extensions.mesh.policy.merging import traffic_policy_of
 from kvstore.extensions.mesh.policy.policies import Choice, Policies
 from kvstore.extensions.mesh.policy.precedence import (
     Routes,
     destination_rule_of,
     mutual_tls_of,
+    resolve_host,
     routes_for,
     service_entry_of,
     virtual_service_of,
@@ -41,7 +42,6 @@ from kvstore.extensions.mesh.resources.common_types import (
     TLS_MODE,
     Labels,
     application_ports,
-    is_visible,
     matches_labels,
 )
 from kvstore.extensions.mesh.resources.endpoint_slices import EndpointSlice
@@ -99,18 +99,8 @@ class PushContext:
     """The services that once had instances and now have none."""
 
     def host(self, text: str, namespace: str) -> Host:
-        """Resolves a host name as a caller in a namespace would. Raises `ValidationError`.
-
-        `httpbin.org` is parsed as a service unless a ServiceEntry declares it. An IP address may
-        refer to the host of a ServiceEntry.
-        """
-        name = normalized_host(text)
-        for entry in self.policies.entries_by_address.get(name, ()):
-            if is_visible(entry.spec.export_to, namespace):
-                return entry.spec.hosts[0]
-        named = name.count(".") == 1 and self.policies.entries_by_host.of(name)
-        foreign = frozenset(host for host, _ in named or () if host == name)
-        return parse_host(text, Scope(namespace, self.domain, foreign))
+        """Resolves a host name as a caller in a namespace would. Raises `ValidationError`."""
+        return resolve_host(self.policies, text, namespace)
 
     def authority(self, text: str, namespace: str) -> tuple[Host, int]:
         """Resolves an authority such as `payment:8080` to a host and port. Raises

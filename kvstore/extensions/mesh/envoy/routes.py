@@ -49,6 +49,7 @@ from kvstore.extensions.mesh.envoy.route_options import cors_policy, http_fault,
 from kvstore.extensions.mesh.envoy.traffic_policy import hash_policy
 from kvstore.extensions.mesh.limits import BODY_BYTES_MAX
 from kvstore.extensions.mesh.names import DOMAIN, Host, covers, host_of_service
+from kvstore.extensions.mesh.policy.precedence import applies_to
 from kvstore.extensions.mesh.resources.common_types import (
     ONE_MILLION,
     SCHEME_PORTS,
@@ -227,15 +228,18 @@ def _configured_hosts(context: TranslationContext) -> list[Host]:
     """Returns the hosts whose configuration needs its own routes."""
     policies, may_read = context.push.policies, context.client.may_read
     context.routes_of.add(ANY_HOST)
+    namespace, end = context.client.namespace, f".svc.{context.push.domain}"
     hosts = {
         host.name: host
         for resources in (policies.virtual_services, policies.service_entries)
         for each in resources
-        if is_visible(each.spec.export_to, context.client.namespace)
+        if is_visible(each.spec.export_to, namespace)
         for host in each.spec.hosts
+        # A pattern for services is resolved below, for each service.
+        if (host.is_pattern and host.name.endswith(end))
+        or applies_to(policies, each, host, namespace)
         if not (may_read and host.service) or may_read(host.service)
     }
-    end = f".svc.{context.push.domain}"
     patterns = [hosts.pop(name) for name in [*hosts] if name[0] == "*" and name.endswith(end)]
     if patterns:
         # A wildcard would not match the short service names that callers use.

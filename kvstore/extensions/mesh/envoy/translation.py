@@ -50,6 +50,7 @@ from kvstore.extensions.mesh.envoy.routes import RouteBuilder
 from kvstore.extensions.mesh.envoy.tokens import KEYS, KeyServer
 from kvstore.extensions.mesh.names import DOMAIN, Host
 from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.precedence import entry_at
 from kvstore.extensions.mesh.proxyless.dns_clusters import InstanceClusterName
 from kvstore.extensions.mesh.proxyless.resources import (
     grpc_cluster,
@@ -218,7 +219,13 @@ class Translation:
     def _is_mesh_service(self, host: Host, context: TranslationContext) -> bool:
         """Returns whether a host without instances is certainly a mesh service. Its requests must
         then not go to another host with that name, least of all in plaintext."""
-        if host.service is None or self._is_configured(host.name):
+        policies, namespace = self._push.policies, context.client.namespace
+        about = (policies.routes_by_host, policies.rules_by_host, policies.entries_by_host)
+        if host.service is None or any(
+            policies.ownership.origin_of(resource, host, namespace) is not None
+            for each in about
+            for _, resource in each.of(host.name)
+        ):
             return True
         return context.mutual_tls(host.service.namespace) is MutualTls.STRICT
 
@@ -338,7 +345,7 @@ class Translation:
             }
             self._calls = client, by_key
         host = context.host(parsed.host)
-        if client.redirected and parsed.host in self._push.policies.entries_by_address:
+        if client.redirected and entry_at(self._push.policies, parsed.host, client.namespace):
             return host, (Address(parsed.host, parsed.port),)
         return host, self._calls[1].get((host, parsed.port), ())
 

@@ -54,7 +54,8 @@ from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.resources import ANY_ADDRESS
 from kvstore.extensions.mesh.envoy.traffic_policy import circuit_breakers
 from kvstore.extensions.mesh.policy.policies import Policies
-from kvstore.extensions.mesh.resources.common_types import Protocol, is_visible
+from kvstore.extensions.mesh.policy.precedence import claims_addresses
+from kvstore.extensions.mesh.resources.common_types import Protocol
 from kvstore.extensions.mesh.resources.traffic import ConnectionPool
 
 _NOWHERE: Final = "nowhere"
@@ -103,7 +104,7 @@ def addressed(policies: Policies, namespace: str) -> list[str]:
         str(ListenerName(address, port.number))
         for address, entries in policies.entries_by_address.items()
         for each in entries
-        if "/" not in address and is_visible(each.spec.export_to, namespace)
+        if "/" not in address and claims_addresses(policies, each, namespace)
         for port in each.spec.ports
         if port.protocol is not Protocol.UDP
     )
@@ -115,8 +116,9 @@ def _described(context: TranslationContext) -> dict[int, list[Network]]:
     means every port."""
     found: dict[int, list[Network]] = {}
     context.rules_of.add(ANY_ADDRESS)
-    for each in context.push.policies.service_entries:
-        if each.spec.addresses and is_visible(each.spec.export_to, context.client.namespace):
+    policies = context.push.policies
+    for each in policies.service_entries:
+        if each.spec.addresses and claims_addresses(policies, each, context.client.namespace):
             context.depend_on(each)
             for port in {port.number for port in each.spec.ports} or {0}:
                 found.setdefault(port, []).extend(map(ip_network, each.spec.addresses))

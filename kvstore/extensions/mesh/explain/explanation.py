@@ -40,7 +40,7 @@ from kvstore.extensions.mesh.gateway_reports import RunningGateway, running_gate
 from kvstore.extensions.mesh.issuers import parse_key_status
 from kvstore.extensions.mesh.lint.warning import format_list
 from kvstore.extensions.mesh.names import Host, covers
-from kvstore.extensions.mesh.policy.gateway_selection import why_unserved
+from kvstore.extensions.mesh.policy.gateway_selection import serves_listeners, why_unserved
 from kvstore.extensions.mesh.policy.merging import traffic_policy_of
 from kvstore.extensions.mesh.policy.policies import Caller, Hidden, Policies
 from kvstore.extensions.mesh.policy.precedence import (
@@ -246,10 +246,11 @@ def at_gateways(
         )
     lines: dict[ExplainFinding, None] = {}
     listeners = []
-    running = [each.labels for each in gateways_of(context.push)]
+    running = gateways_of(context.push)
     is_described = bool(host.service or context.entry(host))
     for gateway in context.push.policies.gateways:
-        proxy = Caller(gateway.name.namespace, gateway.spec.selector)
+        serving = (each.namespace for each in running if serves_listeners(each, gateway))
+        proxy = Caller(next(serving, gateway.name.namespace), gateway.spec.selector)
         problem = why_unserved(gateway, running) if running else ""
         for server in gateway.spec.servers:
             for resource, routes in bound_to(context.push.policies, gateway, server, proxy):
@@ -332,7 +333,7 @@ def _gateway_destinations(
 ) -> Iterator[tuple[tuple[str, ...], Destination]]:
     """Yields the destinations of a gateway's routes and mirrors, with the routes' namespaces."""
     policies, caller = context.push.policies, context.caller
-    for gateway in selected(policies, caller.labels):
+    for gateway in selected(policies, caller):
         for server in gateway.spec.servers:
             for resource, routes in bound_to(policies, gateway, server, caller):
                 for route in routes.http:

@@ -5,7 +5,7 @@ without ready endpoints (503). Proxies, status, `explain` and `lint` all use thi
 exists if any of these is true:
 
 - A Service resource has its name.
-- A ServiceEntry that is exported to the client's namespace has the host.
+- A ServiceEntry that applies to the client's namespace has the host.
 - A WorkloadEntry names it in the label `app`.
 - It has a registered instance in any status, or the registry's history has one.
 - It is an external name (`kind: Hostname`), which proxies resolve through DNS.
@@ -23,8 +23,7 @@ from collections.abc import Container
 
 from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.policy.policies import Policies
-from kvstore.extensions.mesh.policy.precedence import workload_entries_of
-from kvstore.extensions.mesh.resources.common_types import is_visible
+from kvstore.extensions.mesh.policy.precedence import applies_to, workload_entries_of
 from kvstore.model.fields import ServiceName
 
 
@@ -37,7 +36,7 @@ def backend_exists(
     if name is None or name in registered or host.name in policies.kubernetes_by_host:
         return True
     entries = policies.entries_by_host.of(host.name)
-    if any(is_visible(entry.spec.export_to, namespace) for _, entry in entries):
+    if any(applies_to(policies, entry, host, namespace) for _, entry in entries):
         return True
     return bool(workload_entries_of(policies, name.namespace, {"app": name.service}))
 

@@ -128,7 +128,8 @@ publish routes, so grant write permission on `/kvstore/mesh/namespace/` only to 
 
 - Istio has a kind of the same name, so a Gateway is listed as `KubernetesGateway`, or `gtw` for
   short: `kvstore mesh get gtw web`.
-- Every `kvstore gateway run` process serves all Gateways, unless `infrastructure.labels` selects
+- Every `kvstore gateway run` process serves the Gateways of its own namespace and of those that
+  [it allows](mesh-resources.md#namespace-isolation), unless `infrastructure.labels` selects
   some. For an address per Gateway, as in Kubernetes, start each process with
   `--gateway NAMESPACE/NAME`. Gateways that have the same port and hostname need this.
 - A Secret or ConfigMap is the

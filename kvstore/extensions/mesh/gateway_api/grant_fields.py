@@ -47,8 +47,8 @@ GATEWAY_CLASS: Final = Message(
 
 REFERENCE_GRANT: Final = Message(
     "ReferenceGrant",
-    "Allows resources in other namespaces to refer to Services and Secrets in this one. Needed "
-    "only for gateway routes and listeners.",
+    "Allows resources in other namespaces to refer to Services and Secrets in this one. It can "
+    "also [extend the reach](mesh-resources.md#namespace-isolation) of their resources.",
     lambda grantees, to: ReferenceGrant(grantees, to),
     (
         Field(
@@ -59,8 +59,10 @@ REFERENCE_GRANT: Final = Message(
                     "",
                     Grantee,
                     (
-                        Field("group", TEXT, f"`{GROUP}`", required=True),
-                        Field("kind", TEXT, "`HTTPRoute`, `Gateway`", required=True),
+                        Field("group", TEXT, f"`{GROUP}`, `networking.istio.io`", required=True),
+                        Field(
+                            "kind", TEXT, "`HTTPRoute`, `Gateway`, `VirtualService`", required=True
+                        ),
                         Field("namespace", NAMESPACE, "their namespace", required=True),
                     ),
                 ),
@@ -78,8 +80,8 @@ REFERENCE_GRANT: Final = Message(
                     "",
                     lambda group, kind, name="": (group, kind, name),
                     (
-                        Field("group", ANY_TEXT, '`""` for Services and Secrets', required=True),
-                        Field("kind", TEXT, "`Service`, `Secret`", required=True),
+                        Field("group", ANY_TEXT, '`""` for these kinds', required=True),
+                        Field("kind", TEXT, "`Service`, `Secret`, `Namespace`", required=True),
                         Field("name", OBJECT_NAME, "default: all"),
                     ),
                 ),

@@ -143,7 +143,7 @@ def restricted_to(route: HttpRoute, valid: tuple[Target, ...]) -> HttpRoute:
     return replace(route, route=valid, fault=fault)
 
 
-_CLOSED: Final = Destination(Host("nobody.invalid"), "nobody")
+CLOSED: Final = Destination(Host("nobody.invalid"), "nobody")
 """A nonexistent subset, so that connections to it are closed."""
 
 
@@ -151,9 +151,9 @@ def connections_to(validator: BackendValidator, rule: Rule) -> tuple[Target, ...
     """Returns the targets of a TCP, TLS or UDP rule. Connections in the share of an invalid backend
     are closed."""
     if not any(each.target.weight for each in rule.backends):
-        return (Target(_CLOSED),)
+        return (Target(CLOSED),)
     return tuple(
-        replace(each.target, destination=_CLOSED) if validator.problem(each) else each.target
+        replace(each.target, destination=CLOSED) if validator.problem(each) else each.target
         for each in rule.backends
     )
 

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from kvstore.extensions.mesh.names import ResourceName, covers
-from kvstore.extensions.mesh.policy.gateway_selection import serves
+from kvstore.extensions.mesh.policy.gateway_selection import GatewayProcess, serves
 from kvstore.extensions.mesh.resources.access import (
     Action,
     AuthorizationPolicy,
@@ -42,21 +42,24 @@ class TargetGateway(NamedTuple):
     """The selector, ports and hostnames of a Gateway that policies can target."""
 
     selector: Labels
+    namespaces: tuple[str, ...]
+    """The namespaces whose gateways may serve it."""
     hosts_by_port: _HostsByPort
 
 
 def target_gateways(gateways: Iterable[MeshResource[Gateway]]) -> dict[ResourceName, TargetGateway]:
     """Returns all Gateways by name. Each input resource is one translated listener."""
     hosts: dict[ResourceName, dict[int, list[str]]] = defaultdict(lambda: defaultdict(list))
-    selectors: dict[ResourceName, Labels] = {}
+    specs: dict[ResourceName, Gateway] = {}
     for each in gateways:
         name = each.parts[0].name
-        selectors[name] = {**GATEWAY_LABELS, **each.spec.selector}
+        specs[name] = each.spec
         for server in each.spec.servers:
             hosts[name][server.port] += (host.name for host in server.hosts)
     return {
         name: TargetGateway(
-            selectors[name],
+            {**GATEWAY_LABELS, **specs[name].selector},
+            specs[name].namespaces,
             {port: ("*",) if "*" in own else tuple(own) for port, own in by_port.items()},
         )
         for name, by_port in hosts.items()
@@ -72,30 +75,32 @@ def _host(name: str) -> StringMatch:
 
 
 def _at[PolicyT: (AuthorizationPolicy, RequestAuthentication)](
-    targets: Mapping[ResourceName, TargetGateway], resource: MeshResource[PolicyT], labels: Labels
+    targets: Mapping[ResourceName, TargetGateway],
+    resource: MeshResource[PolicyT],
+    process: GatewayProcess,
 ) -> TargetGateway | None:
-    """Returns the Gateway that a policy targets, if a proxy with these labels serves it."""
+    """Returns the Gateway that a policy targets, if the process serves it."""
     name = resource.spec.selector.get(GATEWAY_NAME)
-    if name is None or matches_labels(resource.spec.selector, labels):
+    if name is None or matches_labels(resource.spec.selector, process.labels):
         return None  # it applies as an ordinary policy, or not at all
     gateway = ResourceName(resource.name.namespace, name)
     found = targets.get(gateway)
-    return found if found and serves(labels, gateway, found.selector) else None
+    return found if found and serves(process, gateway, found.selector, found.namespaces) else None
 
 
 def tokens_at(
     targets: Mapping[ResourceName, TargetGateway],
     resources: Iterable[MeshResource[RequestAuthentication]],
-    labels: Labels,
+    process: GatewayProcess,
 ) -> Iterator[MeshResource[RequestAuthentication]]:
     """Returns the RequestAuthentications that target a Gateway served by this proxy."""
-    return (each for each in resources if _at(targets, each, labels))
+    return (each for each in resources if _at(targets, each, process))
 
 
 def tokens_by_host(
     targets: Mapping[ResourceName, TargetGateway],
     resources: Iterable[MeshResource[RequestAuthentication]],
-    labels: Labels,
+    process: GatewayProcess,
     ports: Container[int],
 ) -> list[tuple[StringMatch, list[MeshResource[RequestAuthentication]]]]:
     """Returns the Gateways' hosts on a listener with these port numbers, the most exact first, each
@@ -107,9 +112,13 @@ def tokens_by_host(
         return [name for port, names in hosts_by_port if port in ports for name in names]
 
     by_name = group_by_key(
-        (name, each) for each in resources for name in hostnames(_at(targets, each, labels))
+        (name, each) for each in resources for name in hostnames(_at(targets, each, process))
     )
-    served = (it for name, it in targets.items() if by_name and serves(labels, name, it.selector))
+    served = (
+        it
+        for name, it in targets.items()
+        if by_name and serves(process, name, it.selector, it.namespaces)
+    )
     names = {
         name for it in served for name in hostnames(it) if any(covers(own, name) for own in by_name)
     }
@@ -120,12 +129,12 @@ def tokens_by_host(
 def rules_at(
     targets: Mapping[ResourceName, TargetGateway],
     resources: Iterable[MeshResource[AuthorizationPolicy]],
-    labels: Labels,
+    process: GatewayProcess,
     others: Iterable[MeshResource[AuthorizationPolicy]],
 ) -> Iterator[MeshResource[AuthorizationPolicy]]:
     """Yields the policies that target a Gateway served by this proxy. `others` are the policies
     that apply to the proxy itself."""
-    targeted = [(each, found) for each in resources if (found := _at(targets, each, labels))]
+    targeted = [(each, found) for each in resources if (found := _at(targets, each, process))]
     allowing = [(each, found) for each, found in targeted if _is_enforced_allow(each)]
     for each, found in targeted:
         # An ALLOW for `*.example.com` must not open `api.example.com` of another Gateway.
@@ -138,7 +147,7 @@ def rules_at(
     if allowing and not any(map(_is_enforced_allow, others)):
         # An ALLOW policy for one Gateway must not deny traffic to the others on the same proxy.
         resource = allowing[0][0]
-        rest = tuple(_outside([hosts_by_port for _, (_, hosts_by_port) in allowing]))
+        rest = tuple(_outside([found.hosts_by_port for _, found in allowing]))
         # A user's resource cannot have a slash in its name.
         name = ResourceName(resource.name.namespace, f"{resource.name.name}/others")
         yield replace(resource, name=name, spec=AuthorizationPolicy(rules=rest), parts=(resource,))

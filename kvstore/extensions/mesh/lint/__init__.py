@@ -17,6 +17,7 @@ from kvstore.extensions.mesh.lint.entries import check_entries
 from kvstore.extensions.mesh.lint.gateway import check_gateways
 from kvstore.extensions.mesh.lint.gateway_api import check_gateway_api
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
+from kvstore.extensions.mesh.lint.ownership import check_ownership
 from kvstore.extensions.mesh.lint.routes import check_routes
 from kvstore.extensions.mesh.lint.rules import check_rules
 from kvstore.extensions.mesh.lint.targets import ClientType, unsupported
@@ -29,6 +30,7 @@ from kvstore.extensions.mesh.resources.model import AnyResource
 __all__ = ("LintWarning", "ClientType", "check", "unsupported")
 
 _CHECKS: Final = (
+    check_ownership,
     check_routes,
     check_rules,
     check_entries,
@@ -50,7 +52,11 @@ def check(
     directory = HostDirectory(policies, services)
     found = {(each.resource.key, each.field, each.text): each for each in _all(policies, directory)}
     order = {each.key: at for at, each in enumerate(policies.resources)}
-    return sorted(found.values(), key=lambda warning: order[warning.resource.key])
+    # Checks may see a resource with its defaults filled in.
+    stored = (
+        it._replace(resource=policies.resources[order[it.resource.key]]) for it in found.values()
+    )
+    return sorted(stored, key=lambda warning: order[warning.resource.key])
 
 
 def _all(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:

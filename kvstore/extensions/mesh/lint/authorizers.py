@@ -8,8 +8,9 @@ from kvstore.extensions.mesh.envoy.gateway.ports import BoundServer
 from kvstore.extensions.mesh.lint.access import selected_workloads
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning, format_list, unknown_host
-from kvstore.extensions.mesh.policy.gateway_selection import serves_listeners
-from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.names import ROOT_NAMESPACE
+from kvstore.extensions.mesh.policy.policies import Caller, Policies
+from kvstore.extensions.mesh.policy.precedence import selected
 from kvstore.extensions.mesh.protocols import sends_greeting
 from kvstore.extensions.mesh.resources.access import Action, AuthorizationPolicy, Operation
 from kvstore.extensions.mesh.resources.common_types import Protocol, protocol_of
@@ -31,7 +32,11 @@ def check_authorizers(policies: Policies, directory: HostDirectory) -> Iterator[
             yield LintWarning(resource, "spec.action", text)
     settings = policies.settings_resource
     for at, each in enumerate(settings.spec.extension_providers if settings else ()):
-        if settings and each.authorizer and directory.lookup(each.authorizer.service) is None:
+        if (
+            settings
+            and each.authorizer
+            and directory.lookup(each.authorizer.service, ROOT_NAMESPACE) is None
+        ):
             provider_field = (
                 "envoyExtAuthzHttp" if each.envoy_ext_authz_http else "envoyExtAuthzGrpc"
             )
@@ -77,7 +82,7 @@ def _greeting_ports(
     ports = {("", it) for each in _operations(spec) for it in each.ports if not workloads}
     for each in workloads:
         ports.update(it for it in each.ports.items() if protocol_of(it[0]) is Protocol.TCP)
-        served = (it for it in policies.gateways if serves_listeners(each.labels, it))
+        served = selected(policies, Caller(resource.name.namespace, each.labels))
         for gateway in served if each.labels.get("app") == "gateway" else ():
             streams = (
                 it for it in gateway.spec.servers if _is_visible_tcp(BoundServer(gateway, it))

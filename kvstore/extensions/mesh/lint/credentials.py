@@ -30,7 +30,7 @@ def check_credentials(policies: Policies, directory: HostDirectory) -> Iterator[
             references += map(_reportable, listener_references(policies, gateway, server, running))
             for each in running:
                 error = each.port_error(server.port, server.protocol is Protocol.UDP)
-                if error and serves_listeners(each.labels, gateway):
+                if error and serves_listeners(each, gateway):
                     text = f"gateway {each.id} cannot open port {server.port}: {error}"
                     yield LintWarning(*server_field(gateway, server), text)
     for reference in references:

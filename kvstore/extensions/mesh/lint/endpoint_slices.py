@@ -74,7 +74,7 @@ def _check_encryption(
             f"a STRICT PeerAuthentication requires mutual TLS as {format_list(required)} from these"
         )
         yield LintWarning(resource, "endpoints", f"{text} endpoints, or requests fail; {remedy}")
-    known = directory.lookup(service.spec.host)
+    known = directory.lookup(service.spec.host, service.name.namespace)
     secure = [each.id for each in (known and known.workloads) or () if each.identity]
     if "" in accounts and secure:
         text = (

@@ -35,8 +35,8 @@ def _check_hosts(
         service, _, namespace = host.name.partition(".")
         if ServiceName(namespace, service) in directory.services:
             text = (
-                f"{host.name} is also a registered service, which this entry shadows in all "
-                "resources"
+                f"{host.name} is also a registered service, which this entry shadows wherever it "
+                "applies"
             )
             yield LintWarning(resource, f"spec.hosts[{at}]", text)
 

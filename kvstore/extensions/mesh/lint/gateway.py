@@ -14,19 +14,20 @@ from kvstore.extensions.mesh.lint.warning import LintWarning, format_list
 from kvstore.extensions.mesh.names import MESH, ROOT_NAMESPACE
 from kvstore.extensions.mesh.policy.gateway_selection import (
     DEDICATED_LABEL,
+    is_service_port,
     serves_listeners,
     why_unserved,
 )
-from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Caller, Policies
 from kvstore.extensions.mesh.policy.precedence import hosts_of
 from kvstore.extensions.mesh.resources.access import Action
 from kvstore.extensions.mesh.resources.common_types import (
     CREDENTIALS_LABEL,
     GATEWAY_LABELS,
     GATEWAY_SERVICE,
-    Labels,
     Match,
     Protocol,
+    is_visible,
     matches_labels,
 )
 from kvstore.extensions.mesh.resources.gateway import NO_ANNOTATIONS, Gateway, Server, ServerTlsMode
@@ -42,18 +43,18 @@ from kvstore.extensions.mesh.resources.routing import HttpMatch, HttpRoute, Virt
 
 def check_gateways(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Yields all warnings about gateways."""
-    proxies = running_gateways(directory)
-    running = [labels for _, labels in proxies]
+    running = running_gateways(directory)
     for gateway in _user_written(policies.gateways):
         if text := why_unserved(gateway, running):
-            yield LintWarning(gateway, "spec.selector" if gateway.spec.selector else "", text)
+            field = "spec.selector" if gateway.spec.selector else ""
+            yield LintWarning(gateway, field, text, redacted=text)
         for at, server in enumerate(gateway.spec.servers):
-            if text := why_no_credentials(gateway.spec.selector, server, serving(gateway, running)):
+            if text := why_no_credentials(server, serving(gateway, running)):
                 yield LintWarning(gateway, f"spec.servers[{at}].tls", text)
             for host_at, text in _unserved(gateway, server, policies):
                 yield LintWarning(gateway, f"spec.servers[{at}].hosts[{host_at}]", text)
     yield from _check_ports(policies, running)
-    yield from _check_denials(policies, proxies)
+    yield from _check_denials(policies, running)
     yield from check_decidable(policies)
     for service in _user_written(policies.virtual_services):
         yield from _check_annotations(service)
@@ -61,10 +62,10 @@ def check_gateways(policies: Policies, directory: HostDirectory) -> Iterator[Lin
         yield from _check_prefixes(service, policies)
 
 
-def running_gateways(directory: HostDirectory) -> list[tuple[str, Labels]]:
+def running_gateways(directory: HostDirectory) -> list[Caller]:
     """Returns the namespaces and labels of all gateways."""
     return [
-        (name.namespace, {**GATEWAY_LABELS, **workload.labels})
+        Caller(name.namespace, {**GATEWAY_LABELS, **workload.labels})
         for name, service in directory.services.items()
         if name.service == GATEWAY_SERVICE
         for workload in service.workloads
@@ -79,19 +80,19 @@ def _user_written[SpecT: Spec](
     return (each for each in resources if not each.parts)
 
 
-def serving(gateway: MeshResource[Gateway], running: Sequence[Labels]) -> list[Labels]:
-    """Returns the labels of the running gateways that serve a Gateway."""
+def serving(gateway: MeshResource[Gateway], running: Sequence[Caller]) -> list[Caller]:
+    """Returns the running gateways that serve a Gateway."""
     return [each for each in running if serves_listeners(each, gateway)]
 
 
-def why_no_credentials(selector: Labels, server: Server, running: Sequence[Labels]) -> str:
+def why_no_credentials(server: Server, running: Sequence[Caller]) -> str:
     """Returns a warning if a selected gateway cannot resolve a credential name, or an empty
     string."""
     tls = server.tls
     names = (*tls.credential_names, tls.ca_cert_credential_name) if tls else ()
     if tls is None or not any(names) or tls.mode in MODES_WITHOUT_CREDENTIALS:
         return ""
-    if all(CREDENTIALS_LABEL in each.items() for each in running if matches_labels(selector, each)):
+    if all(CREDENTIALS_LABEL in each.labels.items() for each in running):
         return ""
     hint = "start the gateways with --credentials, the directory that holds the named certificates"
     if tls.mode is not ServerTlsMode.SIMPLE and not tls.ca_certificates:
@@ -129,7 +130,7 @@ def _route_type(bound: BoundServer) -> tuple[str, str]:
     return "tcp", "connections are closed"
 
 
-def _check_ports(policies: Policies, running: Sequence[Labels]) -> Iterator[LintWarning]:
+def _check_ports(policies: Policies, running: Sequence[Caller]) -> Iterator[LintWarning]:
     """Warns about port conflicts between Gateways that may share a proxy. The older Gateway
     wins."""
     seen: list[tuple[MeshResource[Gateway], Server]] = []
@@ -150,11 +151,16 @@ def _check_ports(policies: Policies, running: Sequence[Labels]) -> Iterator[Lint
 
 
 def _may_share_proxy(
-    one: MeshResource[Gateway], other: MeshResource[Gateway], running: Sequence[Labels]
+    one: MeshResource[Gateway], other: MeshResource[Gateway], running: Sequence[Caller]
 ) -> bool:
     """Returns whether one proxy can serve both Gateways."""
-    if running and all(DEDICATED_LABEL in each for each in running):
+    if running and all(DEDICATED_LABEL in each.labels for each in running):
         return any(serves_listeners(it, one) and serves_listeners(it, other) for it in running)
+    namespaces = {*one.spec.namespaces} & {*other.spec.namespaces}
+    if not namespaces and not any(
+        "*" in each.spec.namespaces or is_service_port(each) for each in (one, other)
+    ):
+        return False
     selector = other.spec.selector
     return all(selector.get(name, value) == value for name, value in one.spec.selector.items())
 
@@ -173,9 +179,7 @@ def _conflict(first: Server, second: Server) -> str:
     return f"port {first.port} already uses {first.protocol}"
 
 
-def _check_denials(
-    policies: Policies, proxies: Sequence[tuple[str, Labels]]
-) -> Iterator[LintWarning]:
+def _check_denials(policies: Policies, running: Sequence[Caller]) -> Iterator[LintWarning]:
     """Warns about DENY rules with HTTP conditions, which close every connection on a TCP port."""
     ports = {
         str(server.port)
@@ -186,7 +190,7 @@ def _check_denials(
     for each in policies.authorization_policies if ports else ():
         if each.spec.action is not Action.DENY or not any(
             each.name.namespace in (namespace, ROOT_NAMESPACE)
-            for namespace, labels in proxies
+            for namespace, labels, _ in running
             if matches_labels(each.spec.selector, labels)
         ):
             continue
@@ -200,11 +204,14 @@ def _check_denials(
 def check_decidable(policies: Policies) -> Iterator[LintWarning]:
     """Yields errors for the routes of a host that differ in protection, if it cannot be decided
     which of them a backend takes a request for. Gateways may run with or without `--open`."""
+    gateways = {each.name: each for each in policies.gateways}
     by_host = group_by_key(
         ((gateway, host.name), [RouteEntry(service, route) for route in service.spec.http])
         for service in policies.virtual_services
         for gateway, host in product(service.spec.all_gateways(), service.spec.hosts)
-        if gateway != MESH and service.spec.http
+        if gateway != MESH
+        and service.spec.http
+        and not _is_excluded(service, gateways.get(gateway))
     )
     for ((_, name), resources), is_gateway_open in product(by_host.items(), (False, True)):
         for first, second, condition in undecidable(merged(resources), is_gateway_open):
@@ -215,6 +222,13 @@ def check_decidable(policies: Policies) -> Iterator[LintWarning]:
                 "path with uri, and parameters by exact value or prefix"
             )
             yield from (LintWarning(each, "", text, is_error=True) for each in owners)
+
+
+def _is_excluded(
+    service: MeshResource[VirtualService], gateway: MeshResource[Gateway] | None
+) -> bool:
+    """Returns whether a Gateway exists, and none of its servers admits a VirtualService."""
+    return gateway is not None and not any(hosts_of(it, service) for it in gateway.spec.servers)
 
 
 def _check_annotations(service: MeshResource[VirtualService]) -> Iterator[LintWarning]:
@@ -258,13 +272,20 @@ def _check_served(
             alone = MeshResource(
                 service.kind, service.name, VirtualService((host,)), service.written
             )
-            if not any(hosts_of(each, alone) for each in servers):
-                served = dict.fromkeys(own.name for each in servers for own in each.hosts)
+            if any(hosts_of(each, alone) for each in servers):
+                continue
+            namespace = service.name.namespace
+            text = redacted = (
+                f"Gateway {name} does not serve {host} for the namespace {namespace}; its owner "
+                f"can add {namespace}/{host} to its hosts"
+            )
+            hosts = [own for each in servers for own in each.hosts]
+            if all(is_visible(each.namespaces, namespace) for each in hosts):
+                served = [*dict.fromkeys(each.name for each in hosts)]
                 text = (
-                    f"Gateway {name} does not serve {host}; its hosts are "
-                    f"{', '.join([*served][:8])}"
+                    f"Gateway {name} does not serve {host}; its hosts are {', '.join(served[:8])}"
                 )
-                yield LintWarning(service, f"spec.hosts[{at}]", text)
+            yield LintWarning(service, f"spec.hosts[{at}]", text, redacted=redacted)
 
 
 def _check_prefixes(
@@ -277,10 +298,13 @@ def _check_prefixes(
     if not gateways:
         return
     hosts = {host.name for host in service.spec.hosts}
+    by_name = {each.name: each for each in policies.gateways}
     for other in policies.virtual_services:
         if other.name == service.name:
             break
-        if gateways & set(other.spec.gateways) and hosts & {host.name for host in other.spec.hosts}:
+        shared = gateways & set(other.spec.gateways)
+        is_rival = not all(_is_excluded(other, by_name.get(each)) for each in shared)
+        if is_rival and hosts & {host.name for host in other.spec.hosts}:
             for route in other.spec.http:
                 for match in route.match:
                     if prefix := _sole_prefix(match):

@@ -53,13 +53,15 @@ def check_gateway_api(policies: Policies, directory: HostDirectory) -> Iterator[
 def _of_condition(resource: AnyResource, condition: ResourceCondition) -> LintWarning:
     """Converts a failed condition to a warning that includes the specification's reason."""
     text = f"{condition.text} ({condition.reason})"
+    # The resource's status shows the same text, except for conflicts.
+    redacted = "another resource takes precedence" if condition.reason == "Conflicted" else text
     if condition.field:
-        return LintWarning(resource, condition.field, text)
+        return LintWarning(resource, condition.field, text, redacted=redacted)
     if isinstance(resource.spec, KubernetesGateway | ListenerSet):
         for at, listener in enumerate(resource.spec.listeners):
             if condition.about == f"listener {listener.name}":
-                return LintWarning(resource, f"spec.listeners[{at}]", text)
-    return LintWarning(resource, "", text)
+                return LintWarning(resource, f"spec.listeners[{at}]", text, redacted=redacted)
+    return LintWarning(resource, "", text, redacted=redacted)
 
 
 def _check_hidden(
@@ -117,7 +119,7 @@ def _check_parents(route: MeshResource[Route], directory: HostDirectory) -> Iter
     for at, parent in enumerate(route.spec.parents):
         if parent.host is None:
             continue
-        known = directory.lookup(parent.host)
+        known = directory.lookup(parent.host, route.name.namespace)
         numbers = [each.number for each in known.ports] if known else []
         if known is None:
             text = f"{unknown_host(parent.host, directory)}; the route gets no traffic"
@@ -141,19 +143,21 @@ def _check_backends(route: MeshResource[Route], directory: HostDirectory) -> Ite
                 failure = failure_of(
                     route.kind, "500 or 503" if destination.host.service else "503"
                 )
-                for text in _missing(destination, directory, failure):
+                for text in _missing(route, destination, directory, failure):
                     yield LintWarning(route, field, text)
         for mirror in rule.mirrors:
             if not mirror.backend.problem:
                 for text in _missing(
-                    mirror.backend.target.destination, directory, "requests are not mirrored"
+                    route, mirror.backend.target.destination, directory, "requests are not mirrored"
                 ):
                     yield LintWarning(route, f"spec.rules[{at}].filters", text)
 
 
-def _missing(destination: Destination, directory: HostDirectory, failure: str) -> Iterator[str]:
+def _missing(
+    route: AnyResource, destination: Destination, directory: HostDirectory, failure: str
+) -> Iterator[str]:
     host, port = destination.host, destination.port
-    known = directory.lookup(host)
+    known = directory.lookup(host, route.name.namespace)
     if known is None:
         yield f"{unknown_host(host, directory)}; {failure}"
         return
@@ -165,15 +169,18 @@ def _missing(destination: Destination, directory: HostDirectory, failure: str) -
 
 def _check_listeners(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
     """Warns about listeners that no gateway serves and certificates that gateways cannot find."""
-    proxies = running_gateways(directory)
-    running = [labels for _, labels in proxies]
-    rules = [each for at in proxies for each in authorization_policies_of(policies, *at)]
-    for gateway in policies.gateway_api.gateways:
+    running = running_gateways(directory)
+    rules = [
+        each
+        for it in running
+        for each in authorization_policies_of(policies, it.namespace, it.labels)
+    ]
+    for gateway in (each for each in policies.gateways if each.parts):
         owner = gateway.parts[-1]
         if text := why_unserved(gateway, running):
-            yield LintWarning(owner, "", text)
+            yield LintWarning(owner, "", text, redacted=text)
         for server in gateway.spec.servers:
-            if text := why_no_credentials(gateway.spec.selector, server, serving(gateway, running)):
+            if text := why_no_credentials(server, serving(gateway, running)):
                 yield LintWarning(owner, "spec.listeners", text)
             if server.protocol is Protocol.UDP and rules:
                 text = (

@@ -42,15 +42,16 @@ class HostDirectory:
         self.services = {each.name: each for each in services}
         self._policies = policies
 
-    def lookup(self, host: Host) -> KnownHost | None:
-        """Returns a host's ports and workloads, or None if the host does not exist."""
+    def lookup(self, host: Host, namespace: str) -> KnownHost | None:
+        """Returns a host's ports and workloads, or None if it does not exist for a namespace."""
         if named := self._policies.kubernetes_by_host.get(host.name):
             return KnownHost(named.spec.ports, (*self._selected_by(named), *self._of_slices(named)))
         own = self._of_service(host.service) if host.service else None
         if own and host.service in self.services:
             return own
         for _, entry in self._policies.entries_by_host.of(host.name):
-            return self._of_entry(entry)
+            if self._policies.ownership.origin_of(entry, host, namespace) is not None:
+                return self._of_entry(entry)
         return own
 
     def within(self, namespace: str) -> WorkloadIndex:

@@ -68,7 +68,7 @@ def _check_destination(
     directory: HostDirectory,
 ) -> Iterator[str]:
     host = destination.host
-    known = directory.lookup(host)
+    known = directory.lookup(host, resource.name.namespace)
     if known is None:
         yield f"{unknown_host(host, directory)}; {failure}"
         return
@@ -99,6 +99,8 @@ def _check_subset(
     if host.service and is_visible(resource.spec.export_to, host.service.namespace):
         namespaces.append(host.service.namespace)
     for namespace in dict.fromkeys(namespaces):
+        if _is_out_of_reach(resource, namespace, policies):
+            continue
         rule = destination_rule_of(policies, host, Caller(namespace, {})).resource
         names = [each.name for each in rule.spec.subsets] if rule else []
         if subset in names:
@@ -115,6 +117,17 @@ def _check_subset(
             )
         else:
             yield f"callers in {namespace} use {rule.name}, which has no subset {subset}"
+
+
+def _is_out_of_reach(
+    resource: MeshResource[VirtualService], namespace: str, policies: Policies
+) -> bool:
+    """Returns whether a VirtualService certainly routes no requests from a namespace."""
+    spec = resource.spec
+    return bool(spec.hosts and spec.gateways == (MESH,)) and not any(
+        each.is_pattern or policies.ownership.origin_of(resource, each, namespace) is not None
+        for each in spec.hosts
+    )
 
 
 def _check_route(
@@ -162,7 +175,7 @@ def _check_hosts(
             if hidden.resource.key == resource.key and hidden.why.startswith("is hidden"):
                 text = f"ignored for {host}: it {hidden.why}; {remedy}"
                 yield LintWarning(resource, f"spec.hosts[{at}]", text)
-        known = directory.lookup(host)
+        known = directory.lookup(host, resource.name.namespace)
         if known and resource.spec.http and (text := _why_not_http(known)):
             routes = (
                 "the http route has" if len(resource.spec.http) == 1 else "the http routes have"

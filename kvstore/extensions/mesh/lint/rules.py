@@ -26,7 +26,7 @@ def check_rules(policies: Policies, directory: HostDirectory) -> Iterator[LintWa
     yield from _check_older(policies)
     for resource in policies.destination_rules:
         services = _services(resource.spec, directory, policies.domain)
-        known = directory.lookup(resource.spec.host)
+        known = directory.lookup(resource.spec.host, resource.name.namespace)
         if known is None and not services:
             text = unknown_host(resource.spec.host, directory)
             if resource.spec.host.is_pattern:

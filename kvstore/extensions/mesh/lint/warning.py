@@ -24,6 +24,8 @@ class LintWarning(NamedTuple):
     text: str
     is_error: bool = False
     """Whether `mesh apply` rejects the resource for it."""
+    redacted: str = ""
+    """A text that reveals nothing of other resources, for a user who may not read them."""
 
     @property
     def line(self) -> int:

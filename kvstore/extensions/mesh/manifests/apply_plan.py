@@ -120,10 +120,9 @@ def warnings(
     active: Sequence[AnyResource],
     services: Iterable[ServiceView],
     domain: str,
-) -> list[Problem]:
-    """Returns the lint warnings that the applied resources would have once active, in file
-    order."""
-    return _problems(applied, check(_once_applied(applied, active), services, domain))
+) -> list[LintWarning]:
+    """Returns the lint warnings that all resources would have once the applied ones are active."""
+    return check(_once_applied(applied, active), services, domain)
 
 
 def conflicts(
@@ -131,7 +130,7 @@ def conflicts(
 ) -> list[Problem]:
     """Returns the errors that depend on other resources, in file order."""
     policies = Policies(_once_applied(applied, active), Scope(domain=domain))
-    return [*dict.fromkeys(_problems(applied, check_decidable(policies)))]
+    return [*dict.fromkeys(problems_of(applied, check_decidable(policies)))]
 
 
 def _once_applied(
@@ -144,7 +143,10 @@ def _once_applied(
     return resources
 
 
-def _problems(applied: Sequence[ParsedResource], findings: Iterable[LintWarning]) -> list[Problem]:
+def problems_of(
+    applied: Sequence[ParsedResource], findings: Iterable[LintWarning]
+) -> list[Problem]:
+    """Returns the findings that concern the applied resources, in file order."""
     sources = {each.resource.key: each.source for each in applied}
     order = {source: at for at, source in enumerate(dict.fromkeys(sources.values()))}
     found = [

@@ -13,8 +13,16 @@ from kvstore.extensions.mesh.gateway_api.attachment import translated
 from kvstore.extensions.mesh.gateway_api.backend_tls import client_certificates_of
 from kvstore.extensions.mesh.gateway_api.targeting import target_gateways
 from kvstore.extensions.mesh.manifests.parser import reread
-from kvstore.extensions.mesh.names import DEFAULT_SCOPE, MESH, ResourceName, Scope, covers
+from kvstore.extensions.mesh.names import (
+    DEFAULT_SCOPE,
+    MESH,
+    ROOT_NAMESPACE,
+    ResourceName,
+    Scope,
+    covers,
+)
 from kvstore.extensions.mesh.policy.merging import with_delegates
+from kvstore.extensions.mesh.policy.ownership import Ownership
 from kvstore.extensions.mesh.resources.access import (
     AuthorizationPolicy,
     AuthorizationRule,
@@ -36,6 +44,7 @@ from kvstore.extensions.mesh.resources.endpoint_slices import EndpointSlice
 from kvstore.extensions.mesh.resources.gateway import Gateway
 from kvstore.extensions.mesh.resources.model import (
     AnyResource,
+    Kind,
     MeshResource,
     Remark,
     Spec,
@@ -148,9 +157,12 @@ class Policies:
         # Resources of different kinds can have the same name and age. All members must still
         # agree on their order.
         by_kind = sorted(resources, key=lambda resource: resource.kind)
-        found = _resolve_ambiguous_hosts(by_age(by_kind), scope)
+        self.ownership: Final = Ownership(by_kind, scope.domain)
+        found = _resolve_ambiguous_hosts(by_age(by_kind), scope, self.ownership)
         self.domain: Final = scope.domain
-        self.settings_resource: Final = next(iter(of_kind(found, MeshSettings)), None)
+        self.settings_resource: Final = next(
+            (it for it in of_kind(found, MeshSettings) if it.name.namespace == ROOT_NAMESPACE), None
+        )
         """The resource with the mesh-wide settings, or None if there is none."""
         self.settings: Final = (
             self.settings_resource.spec if self.settings_resource else NO_SETTINGS
@@ -210,7 +222,9 @@ class Policies:
             for each in self.peer_authentications
         )
         """Whether any policy disables mutual TLS."""
-        self.target_gateways: Final = target_gateways(self.gateway_api.gateways)
+        gateways = (*of_kind(found, Gateway), *self.gateway_api.gateways)
+        self.gateways: Final = by_age(map(self.ownership.confined, gateways))
+        self.target_gateways: Final = target_gateways(it for it in self.gateways if it.parts)
         """The Gateway API Gateways that security policies can target."""
         self.authorization_policies: Final = with_domains(
             of_kind(found, AuthorizationPolicy), self.domains
@@ -221,7 +235,6 @@ class Policies:
         self.authorization_policies_by_label: Final = SelectorIndex(self.authorization_policies)
         self.request_authentications_by_label: Final = SelectorIndex(self.request_authentications)
         self.egress_policies_by_label: Final = SelectorIndex(self.egress_policies)
-        self.gateways: Final = by_age((*of_kind(found, Gateway), *self.gateway_api.gateways))
         self.routes_by_host: Final = HostIndex(
             (host.name, each) for each in inside for host in each.spec.hosts
         )
@@ -236,17 +249,27 @@ class Policies:
         )
 
 
-def _resolve_ambiguous_hosts(resources: list[AnyResource], scope: Scope) -> list[AnyResource]:
+def _resolve_ambiguous_hosts(
+    resources: list[AnyResource], scope: Scope, ownership: Ownership
+) -> list[AnyResource]:
     """Reparses resources in which a host such as `httpbin.org` was read as a service although a
-    ServiceEntry declares it."""
-    foreign = frozenset(
-        host.name
+    ServiceEntry declares it for their namespace."""
+    authors = group_by_key(
+        (host.name, each.name.namespace)
         for each in of_kind(resources, ServiceEntry)
         for host in each.spec.hosts
-        if host.name.count(".") == 1
     )
-    scope = scope._replace(foreign=foreign)
-    return [reread(each, scope) if each.guessed & foreign else each for each in resources]
+
+    def resolved(resource: AnyResource) -> AnyResource:
+        foreign = frozenset(
+            name
+            for name in resource.guessed
+            for author in authors.get(name, ())
+            if ownership.acts_for(Kind.SERVICE_ENTRY, author, resource.name.namespace)
+        )
+        return reread(resource, scope._replace(foreign=foreign)) if foreign else resource
+
+    return [resolved(each) if each.guessed else each for each in resources]
 
 
 # ---- mesh defaults ------------------------------------------------------------------------------

@@ -1,14 +1,15 @@
 """Precedence rules for resources with the same target.
 
-**For a caller.** Exactly one VirtualService applies to a host; routes are not merged. An exact host
-name wins, then the longest pattern. Among equals, a resource exported specifically to the caller's
-namespace wins over one exported to all, and then the oldest wins. Resources without a route for the
-caller are skipped.
+`ownership` limits which resources may apply at all.
 
-DestinationRules come from one namespace: the first of the caller's, the service's and the root
-namespace that has any. Other namespaces never apply, because their users could otherwise disable
-encryption for others. Rules with a workload selector win, then those with the more specific host.
-Rules for the same host are merged.
+**For a caller.** Exactly one VirtualService applies to a host; routes are not merged. An exact host
+name wins, then the longest pattern. Among equals, the caller's namespace wins over the service's,
+one with a grant and the root namespace, in that order. Then a resource exported specifically to the
+caller's namespace wins over one exported to all, and then the oldest wins. Resources without a
+route for the caller are skipped.
+
+DestinationRules come from one namespace: the first in the same order that has any. Rules with a
+workload selector win, then those with the more specific host. Rules for the same host are merged.
 
 **For a destination.** The most specific PeerAuthentication that sets a mode applies: port, then
 selector, namespace and mesh. At the same level the oldest wins; if it sets no mode, a newer one can
@@ -23,13 +24,23 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import replace
+from http import HTTPStatus
 from itertools import chain
 from typing import NamedTuple
 
+from kvstore.extensions.mesh.gateway_api.merging import CLOSED, restricted_to
 from kvstore.extensions.mesh.gateway_api.targeting import rules_at, tokens_at, tokens_by_host
-from kvstore.extensions.mesh.names import ROOT_NAMESPACE, Host, covers
-from kvstore.extensions.mesh.policy.gateway_selection import serves_listeners
+from kvstore.extensions.mesh.names import (
+    ROOT_NAMESPACE,
+    Host,
+    Scope,
+    covers,
+    normalized_host,
+    parse_host,
+)
+from kvstore.extensions.mesh.policy.gateway_selection import GatewayProcess, serves_listeners
 from kvstore.extensions.mesh.policy.merging import merge_rules
+from kvstore.extensions.mesh.policy.ownership import Origin
 from kvstore.extensions.mesh.policy.policies import Caller, Choice, Hidden, Policies, SelectorIndex
 from kvstore.extensions.mesh.resources.access import (
     AuthorizationPolicy,
@@ -48,6 +59,7 @@ from kvstore.extensions.mesh.resources.egress_policy import EgressPolicy, Outbou
 from kvstore.extensions.mesh.resources.gateway import Gateway, Server
 from kvstore.extensions.mesh.resources.model import (
     AnyResource,
+    Kind,
     MeshResource,
     group_by_key,
     qualified_name,
@@ -62,9 +74,12 @@ from kvstore.extensions.mesh.resources.routing import (
     StreamRoute,
     Target,
     VirtualService,
+    weighted_targets,
 )
 from kvstore.extensions.mesh.resources.settings import MeshSettings
 from kvstore.extensions.mesh.resources.traffic import DestinationRule
+from kvstore.model.fields import ServiceName
+from kvstore.model.names import ValidationError
 
 
 class Routes(NamedTuple):
@@ -88,32 +103,64 @@ class Routes(NamedTuple):
 # ---- VirtualServices ----------------------------------------------------------------------------
 
 
+class _Candidate(NamedTuple):
+    """A VirtualService that could apply to a caller."""
+
+    named: str
+    """The host or pattern that matched."""
+    origin: Origin
+    is_public: bool
+    resource: MeshResource[VirtualService]
+
+
 def virtual_service_of(policies: Policies, host: Host, caller: Caller) -> Choice[VirtualService]:
     """Returns the VirtualService that applies to a mesh client."""
-    candidates: list[tuple[bool, str, MeshResource[VirtualService]]] = []
+    candidates: list[_Candidate] = []
     hidden: list[Hidden] = []
     for named, each in policies.routes_by_host.of(host.name):
+        origin = policies.ownership.origin_of(each, host, caller.namespace)
         if not is_visible(each.spec.export_to, caller.namespace):
             hidden.append(Hidden(each, f"is not exported to {caller.namespace}"))
+        elif origin is None:
+            hidden.append(_out_of_reach(each))
         elif any(routes_for(each.spec, caller)):
-            candidates.append(("*" in each.spec.export_to, named, each))
+            candidates.append(_Candidate(named, origin, "*" in each.spec.export_to, each))
         else:
             hidden.append(Hidden(each, "has no route for this caller"))
     if not candidates:
         return Choice(None, tuple(hidden))
-    _, first_named, _ = candidates[0]
-    best = min((each for each in candidates if each[1] == first_named), key=lambda each: each[0])
-    for is_public, named, each in candidates:
-        if each is best[2]:
+    most_specific = (each for each in candidates if each.named == candidates[0].named)
+    best = min(most_specific, key=lambda each: (each.origin, each.is_public))
+    for named, origin, is_public, each in candidates:
+        if each is best.resource:
             continue
-        if named != best[1]:
+        if named != best.named:
             why = "which has a more specific host"
-        elif is_public != best[0]:
+        elif origin is not best.origin:
+            why = f"because routes in {best.resource.name.namespace} take precedence"
+        elif is_public != best.is_public:
             why = f"which is exported specifically to {caller.namespace}"
         else:
             why = "which is older"
-        hidden.append(Hidden(each, f"is hidden by {qualified_name(best[2], each)}, {why}"))
-    return Choice(best[2], tuple(hidden))
+        hidden.append(Hidden(each, f"is hidden by {qualified_name(best.resource, each)}, {why}"))
+    return Choice(best.resource, tuple(hidden))
+
+
+def _out_of_reach(resource: AnyResource) -> Hidden:
+    return Hidden(resource, f"applies only to callers in {resource.name.namespace}")
+
+
+def applies_to(
+    policies: Policies,
+    resource: MeshResource[VirtualService | DestinationRule | ServiceEntry],
+    host: Host,
+    namespace: str,
+) -> bool:
+    """Returns whether a resource for a host is exported to a namespace and may apply there."""
+    return (
+        is_visible(resource.spec.export_to, namespace)
+        and policies.ownership.origin_of(resource, host, namespace) is not None
+    )
 
 
 def routes_for(service: VirtualService, caller: Caller, port: int = 0) -> Routes:
@@ -182,14 +229,16 @@ def destination_rule_of(policies: Policies, host: Host, caller: Caller) -> Choic
             hidden.append(Hidden(each, "selects other callers (workloadSelector)"))
         else:
             matching.append((named, each))
-    namespaces = (caller.namespace, _owner(policies, host, caller), ROOT_NAMESPACE)
+    granted = (
+        each.name.namespace
+        for _, each in matching
+        if policies.ownership.origin_of(each, host, caller.namespace) is Origin.GRANT
+    )
+    namespaces = (caller.namespace, _owner(policies, host, caller), *granted, ROOT_NAMESPACE)
     by_namespace = group_by_key((each.name.namespace, (named, each)) for named, each in matching)
     candidates = next((by_namespace[each] for each in namespaces if each in by_namespace), [])
     if not candidates:
-        hidden += (
-            Hidden(each, f"applies only to callers in {each.name.namespace}")
-            for _, each in matching
-        )
+        hidden += (_out_of_reach(each) for _, each in matching)
         return Choice(None, tuple(hidden))
     selected = [pair for pair in candidates if pair[1].spec.workload_selector] or candidates
     named, best = selected[0]
@@ -221,16 +270,53 @@ def _why_hidden(each: AnyResource, best: MeshResource[DestinationRule], caller: 
 
 def service_entry_of(policies: Policies, host: Host, caller: Caller) -> Choice[ServiceEntry]:
     """Returns the ServiceEntry that describes a host."""
-    best: MeshResource[ServiceEntry] | None = None
+    candidates: list[tuple[str, Origin, MeshResource[ServiceEntry]]] = []
     hidden = []
-    for _, each in policies.entries_by_host.of(host.name):
+    for named, each in policies.entries_by_host.of(host.name):
+        origin = policies.ownership.origin_of(each, host, caller.namespace)
         if not is_visible(each.spec.export_to, caller.namespace):
             hidden.append(Hidden(each, f"is not exported to {caller.namespace}"))
-        elif best is None:
-            best = each
+        elif origin is None:
+            hidden.append(_out_of_reach(each))
         else:
-            hidden.append(Hidden(each, f"is hidden by {best.name}"))
+            candidates.append((named, origin, each))
+    if not candidates:
+        return Choice(None, tuple(hidden))
+    most_specific = (each for each in candidates if each[0] == candidates[0][0])
+    _, _, best = min(most_specific, key=lambda each: each[1])
+    hidden += (Hidden(it, f"is hidden by {best.name}") for _, _, it in candidates if it is not best)
     return Choice(best, tuple(hidden))
+
+
+def claims_addresses(policies: Policies, entry: MeshResource[ServiceEntry], namespace: str) -> bool:
+    """Returns whether the `addresses` of an entry apply to the callers in a namespace. Owning the
+    entry's host is not enough, because an address belongs to no namespace."""
+    return is_visible(entry.spec.export_to, namespace) and policies.ownership.acts_for(
+        entry.kind, entry.name.namespace, namespace
+    )
+
+
+def entry_at(policies: Policies, address: str, namespace: str) -> MeshResource[ServiceEntry] | None:
+    """Returns the ServiceEntry to whose endpoints an address leads for a namespace's callers."""
+    entries = policies.entries_by_address.get(address, ())
+    return next((each for each in entries if claims_addresses(policies, each, namespace)), None)
+
+
+def resolve_host(policies: Policies, text: str, namespace: str) -> Host:
+    """Resolves a host name as a caller in a namespace would. Raises `ValidationError`.
+
+    `httpbin.org` is parsed as a service unless a ServiceEntry declares it. An IP address may refer
+    to the host of a ServiceEntry.
+    """
+    name = normalized_host(text)
+    if entry := entry_at(policies, name, namespace):
+        return entry.spec.hosts[0]
+    foreign = frozenset(
+        host
+        for host, each in (policies.entries_by_host.of(name) if name.count(".") == 1 else ())
+        if host == name and policies.ownership.acts_for(each.kind, each.name.namespace, namespace)
+    )
+    return parse_host(text, Scope(namespace, policies.domain, foreign))
 
 
 def workload_entries_of(
@@ -335,9 +421,10 @@ def authorization_policies_of(
         for each in policies.authorization_policies_by_label.of(labels)
         if each.name.namespace in (namespace, ROOT_NAMESPACE)
     ]
+    process = Caller(namespace, labels)
     return [
         *found,
-        *rules_at(policies.target_gateways, policies.authorization_policies, labels, found),
+        *rules_at(policies.target_gateways, policies.authorization_policies, process, found),
     ]
 
 
@@ -346,7 +433,8 @@ def request_authentications_of(
 ) -> list[MeshResource[RequestAuthentication]]:
     """Returns all RequestAuthentications that apply to an instance. Their issuers are additive."""
     found = _selecting_authentications(policies, namespace, labels)
-    return [*found, *tokens_at(policies.target_gateways, policies.request_authentications, labels)]
+    process = Caller(namespace, labels)
+    return [*found, *tokens_at(policies.target_gateways, policies.request_authentications, process)]
 
 
 class JwtRules(NamedTuple):
@@ -366,7 +454,7 @@ def jwt_rules_of(
         return [rule for each in resources for rule in each.spec.jwt_rules]
 
     by_host = tokens_by_host(
-        policies.target_gateways, policies.request_authentications, labels, ports
+        policies.target_gateways, policies.request_authentications, Caller(namespace, labels), ports
     )
     return JwtRules(
         rules(_selecting_authentications(policies, namespace, labels)),
@@ -381,9 +469,9 @@ def _selecting_authentications(
     return [each for each in found if each.name.namespace in (namespace, ROOT_NAMESPACE)]
 
 
-def selected(policies: Policies, labels: Labels) -> Iterator[MeshResource[Gateway]]:
-    """Returns the Gateway resources that select a gateway with these labels, oldest first."""
-    return (each for each in policies.gateways if serves_listeners(labels, each))
+def selected(policies: Policies, process: GatewayProcess) -> Iterator[MeshResource[Gateway]]:
+    """Returns the Gateway resources that a gateway serves, oldest first."""
+    return (each for each in policies.gateways if serves_listeners(process, each))
 
 
 def bound_to(
@@ -396,7 +484,61 @@ def bound_to(
         if is_visible(each.spec.export_to, caller.namespace) and hosts_of(server, each):
             routes = routes_for(each.spec, caller, server.port)
             if any(routes):
-                yield each, routes
+                yield each, _without_forbidden(policies, each, routes, caller.namespace)
+
+
+def forbidden_service(
+    policies: Policies, kind: Kind, authors: Sequence[str], host: Host, namespace: str
+) -> ServiceName | None:
+    """Returns the service to which a route's destination leads at a gateway in `namespace`, if one
+    of the route's namespaces may not expose it. Such a route could bypass its API keys."""
+    guests = [each for each in authors if not policies.ownership.acts_for(kind, each, namespace)]
+    if not guests:
+        return None
+    try:
+        # The gateway resolves the name itself, whatever it means in the route's namespace.
+        service = host.service or resolve_host(policies, host.name, namespace).service
+    except ValidationError:
+        return None  # the name leads nowhere
+    if service is None or all(policies.ownership.controls(kind, it, service) for it in guests):
+        return None
+    return service
+
+
+def _without_forbidden(
+    policies: Policies, resource: MeshResource[VirtualService], routes: Routes, namespace: str
+) -> Routes:
+    """Makes the traffic to forbidden services fail, as the Gateway API does. Omitting the routes
+    would pass their requests on to later ones."""
+
+    def is_allowed(destination: Destination, authors: Sequence[str] = ()) -> bool:
+        authors = authors or (resource.name.namespace,)
+        return not forbidden_service(policies, resource.kind, authors, destination.host, namespace)
+
+    def http(route: HttpRoute) -> HttpRoute:
+        if all(is_allowed(each, route.authors) for each in route.destinations):
+            return route
+        mirrors = tuple(it for it in route.mirrors if is_allowed(it.destination, route.authors))
+        route = replace(route, mirrors=mirrors)
+        if all(is_allowed(each.destination, route.authors) for each in route.route):
+            return route
+        targets = tuple(replace(it, weight=weight) for it, weight in weighted_targets(route.route))
+        valid = tuple(each for each in targets if is_allowed(each.destination, route.authors))
+        status = route.invalid_backend_status or HTTPStatus.INTERNAL_SERVER_ERROR.value
+        return restricted_to(replace(route, route=targets, invalid_backend_status=status), valid)
+
+    def stream(route: StreamRoute) -> StreamRoute:
+        targets = (
+            each if is_allowed(each.destination) else replace(each, destination=CLOSED)
+            for each in route.route
+        )
+        return replace(route, route=tuple(targets))
+
+    return Routes(
+        tuple(map(http, routes.http)),
+        tuple(map(stream, routes.tls)),
+        tuple(map(stream, routes.tcp)),
+    )
 
 
 def hosts_of(server: Server, resource: MeshResource[VirtualService]) -> list[str]:
@@ -405,7 +547,7 @@ def hosts_of(server: Server, resource: MeshResource[VirtualService]) -> list[str
     overlapping = {
         name if covers(host.name, name) else host.name
         for host in server.hosts
-        if host.namespace in ("*", resource.name.namespace)
+        if is_visible(host.namespaces, resource.name.namespace)
         for own in resource.spec.hosts
         for name in _names(own)
         if covers(host.name, name) or covers(name, host.name)

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final, NamedTuple
 from kvstore.base.parsing.strict_yaml import SourceNode
 from kvstore.extensions.mesh.credentials import Credential, CredentialUse
 from kvstore.extensions.mesh.names import Scope, parse_host
-from kvstore.extensions.mesh.resources.common_types import Labels, Protocol
+from kvstore.extensions.mesh.resources.common_types import ALL_NAMESPACES, Labels, Protocol
 from kvstore.extensions.mesh.resources.registry_entries import PROTOCOLS
 from kvstore.extensions.mesh.schema.fields import (
     Field,
@@ -78,12 +78,13 @@ _HASH: Final = Scalar("hex string", _hash)
 
 
 class GatewayHost(NamedTuple):
-    """A host pattern, and the namespace whose VirtualServices may bind to it."""
+    """A host pattern, and the namespaces whose VirtualServices may bind to it."""
 
     name: str
     """`shop.example.com`, `*.example.com` or `*`."""
-    namespace: str = "*"
-    """`*` means any namespace."""
+    namespaces: tuple[str, ...] = ALL_NAMESPACES
+    """`*` means any namespace. It is empty if the manifest names none, until `Ownership.confined`
+    fills it in."""
 
 
 def _host(node: SourceNode, reader: Reader) -> GatewayHost:
@@ -98,7 +99,7 @@ def _host(node: SourceNode, reader: Reader) -> GatewayHost:
     if name.startswith("*") and not name.startswith("*.") and name != "*":
         raise ValueError(f"invalid wildcard in {text:.60}: * must replace whole labels")
     external_scope = Scope(foreign=frozenset((name.lower().removesuffix("."),)))
-    return GatewayHost(parse_host(name, external_scope).name, namespace or "*")
+    return GatewayHost(parse_host(name, external_scope).name, (namespace,) if slash else ())
 
 
 class CertificateFiles(NamedTuple):
@@ -299,7 +300,8 @@ class Server:
     hosts: Annotated[
         tuple[GatewayHost, ...],
         ListOf(Scalar("host", _host), 1),
-        "`shop.example.com`, `*.example.com`, `*`; `shop/…`: only VirtualServices in `shop`",
+        "`shop.example.com`, `*.example.com`, `*`: for VirtualServices in this namespace; "
+        "`shop/…`: for those in `shop`; `*/…`: for all",
     ]
     name: Annotated[str, TEXT, "used in metrics and logs"] = ""
     bind: Annotated[
@@ -352,9 +354,16 @@ class Gateway:
     servers: Annotated[tuple[Server, ...], ListOf(_SERVER, 1), "ports and their hosts"]
     selector: Annotated[
         Labels,
-        Field("selector", LABELS, "gateway proxy labels; default: all gateways", before="servers"),
+        Field(
+            "selector",
+            LABELS,
+            "labels of gateways in this namespace; default: all",
+            before="servers",
+        ),
     ] = field(default_factory=dict)
-    """Selects gateways in any namespace. Empty selects all gateways."""
+    """Empty selects all gateways in `namespaces`."""
+    namespaces: tuple[str, ...] = ALL_NAMESPACES
+    """The namespaces whose gateways may serve it, which `Ownership.confined` sets."""
 
 
 def _check_gateway(gateway: Gateway, _present: PresentFields) -> None:

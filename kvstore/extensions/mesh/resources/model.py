@@ -99,7 +99,7 @@ class Kind(StrEnum):
 
 LATER_KINDS: Final = frozenset((Kind.NAMESPACE, Kind.ENDPOINT_SLICE))
 """Kinds that existing roles may have no permission for, since roles grant one prefix per kind.
-Requests for all kinds omit the unreadable ones of these instead of failing."""
+A manifest's resources of these kinds are skipped if the user lacks it."""
 
 
 type Spec = (

@@ -26,7 +26,6 @@ from kvstore.extensions.mesh.manifests.apply_plan import (
     conflicts,
     load,
     step_of,
-    warnings,
 )
 from kvstore.extensions.mesh.names import Scope, resource_key
 from kvstore.extensions.mesh.services import messages
@@ -37,11 +36,12 @@ from kvstore.extensions.mesh.services.kind_permissions import (
     without_denied,
 )
 from kvstore.extensions.mesh.services.permissions import (
-    ReadableSnapshot,
-    readable_by,
+    UserView,
     resource_not_found,
     title_of,
+    view_of,
 )
+from kvstore.extensions.mesh.services.redaction import manifest_warnings
 from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.keys import delete_op, put_op, unchanged
@@ -93,8 +93,8 @@ class MeshChanges:
 
         keys = [each.resource.key for each in loaded.resources]
         revision = await self._change(call, keys, decide, writes=not request.dry_run)
-        readable = await readable_by(self._registry, self._config, self._access, call.principal)
-        return await self._threads.run(lambda: _apply_response(revision, steps, loaded, readable))
+        view = await view_of(self._registry, self._config, self._access, call.principal)
+        return await self._threads.run(lambda: _apply_response(revision, steps, loaded, view))
 
     async def delete(self, request: pb.DeleteRequest, call: Call) -> pb.DeleteResponse:
         namespace = messages.namespace_of(request.namespace)
@@ -137,9 +137,10 @@ class MeshChanges:
         """Adds the errors of routes that conflict with each other or with stored ones."""
         if not any(each.resource.kind.endswith(_ROUTE_KINDS) for each in loaded.resources):
             return loaded
-        stored = await readable_by(self._registry, self._config, self._access, call.principal)
+        # Another team's resources must not be able to block this one's changes.
+        view = await view_of(self._registry, self._config, self._access, call.principal)
         found = await self._threads.run(
-            lambda: conflicts(loaded.resources, stored.resources, stored.domain)
+            lambda: conflicts(loaded.resources, view.readable.resources, view.readable.domain)
         )
         return loaded._replace(problems=(*loaded.problems, *found))
 
@@ -232,11 +233,11 @@ def _transaction(current: CurrentResources, values: NewValues) -> rpc_pb2.TxnReq
 
 
 def _apply_response(
-    revision: int, steps: Iterable[ApplyStep], loaded: LoadResult, readable: ReadableSnapshot
+    revision: int, steps: Iterable[ApplyStep], loaded: LoadResult, view: UserView
 ) -> bytes:
     """Encodes the ApplyResponse, with warnings about likely misconfigurations."""
     problems = [each for each in loaded.problems if not each.resource]
-    problems += warnings(loaded.resources, readable.resources, readable.views(), readable.domain)
+    problems += manifest_warnings(view, loaded.resources)
     return serialize(
         pb.ApplyResponse(
             revision=revision,

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 
+from kvstore.errors import EtcdError
 from kvstore.extensions.mesh.manifests.apply_plan import LoadResult, ParsedResource
 from kvstore.extensions.mesh.manifests.parser import Problem, decode
 from kvstore.extensions.mesh.names import resource_of_key
@@ -61,11 +62,18 @@ def _denial(
     key = parsed.resource.key
     if parsed.resource.kind not in LATER_KINDS:
         return ""
-    if not permissions.readable.covers(key, b"") or (
-        writes and not permissions.writable.covers(key, b"")
-    ):
-        return f"it requires {'read and write' if writes else 'read'} permission on {key.decode()}"
+    try:
+        permissions.read(key)
+        if writes:
+            permissions.write(key)
+    except EtcdError as error:
+        needed = "read and write" if writes else "read"
+        return _with_remedy(f"it requires {needed} permission on {key.decode()}", error)
     return slice_denial(permissions, key, old, parsed.value) if writes else ""
+
+
+def _with_remedy(text: str, denial: EtcdError) -> str:
+    return f"{text}; {denial.detail}" if denial.detail else text
 
 
 def slice_denial(
@@ -78,10 +86,13 @@ def slice_denial(
         return ""
     for service in _services(key, old.value if old else None, new):
         ((prefix, end),) = keys_of_service(service)
-        if not permissions.writable.covers(prefix, end):
-            return (
+        try:
+            permissions.write(prefix, end)
+        except EtcdError as error:
+            return _with_remedy(
                 f"it directs the traffic of {service}, which requires write permission on the "
-                f"prefix {prefix.decode()}"
+                f"prefix {prefix.decode()}",
+                error,
             )
     return ""
 

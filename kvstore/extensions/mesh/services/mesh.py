@@ -9,6 +9,7 @@ from kvstore.api.context import ExtensionContext
 from kvstore.base.async_import import load
 from kvstore.base.fair_threads import FairExecutor
 from kvstore.errors import Code, EtcdError
+from kvstore.extensions.mesh.services.addresses import MeshAddresses
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
 from kvstore.frontends.grpc.call import Call
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from kvstore.extensions.mesh.services.changes import MeshChanges
     from kvstore.extensions.mesh.services.policy_watch import MeshPolicyWatch
     from kvstore.extensions.mesh.services.queries import MeshQueries
+    from kvstore.extensions.mesh.services.traffic import MeshTraffic
 
 
 class _Handlers(NamedTuple):
@@ -32,7 +34,7 @@ class MeshApi(RpcService):
 
     path = "/kvstore.mesh.v1.Mesh/"
     error_prefix = "mesh"
-    small_requests = ("ExplainRequest",)
+    small_requests = ("ExplainRequest", "TrafficRequest", "AddressesRequest")
 
     def __init__(
         self, context: ExtensionContext, config: MeshConfigSource, proxies: ProxyCollector
@@ -44,6 +46,8 @@ class MeshApi(RpcService):
         self._proxies = proxies
         self._handlers: _Handlers | None = None
         self._policy_watch: MeshPolicyWatch | None = None
+        self._traffic: MeshTraffic | None = None
+        self._addresses = MeshAddresses(context)
 
     @rpc("Apply")
     async def _apply(self, request: pb.ApplyRequest, call: Call) -> pb.ApplyResponse | bytes:
@@ -70,6 +74,23 @@ class MeshApi(RpcService):
         handlers = await self._handlers_for(call)
         return await handlers.queries.explain(request, call)
 
+    @rpc("GetTraffic", learner=True)
+    async def _get_traffic(self, request: pb.TrafficRequest, call: Call) -> pb.TrafficResponse:
+        self._require_user(call)
+        if self._traffic is None:
+            await load("kvstore.extensions.mesh.services.traffic")
+            from kvstore.extensions.mesh.services.traffic import MeshTraffic
+
+            self._traffic = self._traffic or MeshTraffic(self._context)
+        return await self._traffic.traffic(request, call)
+
+    @rpc("AllocateAddresses")
+    async def _allocate_addresses(
+        self, request: pb.AddressesRequest, call: Call
+    ) -> pb.AddressesResponse:
+        self._require_user(call)
+        return await self._addresses.addresses(request, call)
+
     @rpc("Follow", learner=True)
     async def _follow(self, request: pb.FollowRequest, call: Call) -> AsyncIterator[bytes]:
         if self._policy_watch is None:
@@ -92,9 +113,12 @@ class MeshApi(RpcService):
             await load("kvstore.extensions.mesh.services.changes")
             await load("kvstore.extensions.mesh.services.queries")
             self._handlers = self._handlers or self._create_handlers()
+        self._require_user(call)
+        return self._handlers
+
+    def _require_user(self, call: Call) -> None:
         self._access.permissions(call.principal)  # raises for an outdated JWT or an unknown user
         self._access.require_user(call.principal)
-        return self._handlers
 
     def _create_handlers(self) -> _Handlers:
         from kvstore.extensions.mesh.services.changes import MeshChanges

@@ -1,7 +1,7 @@
 """Determines which mesh resources and services a user may read, based on key permissions.
 
-Resources are stored under `/kvstore/mesh/` and instances under `/kvstore/services/`. Unfiltered
-queries behave as if unreadable keys did not exist.
+Resources are stored under `/kvstore/mesh/` and instances under `/kvstore/services/`. Lists
+omit unreadable keys, and `redaction` keeps their content out of warnings and explanations.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from kvstore.extensions.mesh.names import (
 )
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.workloads import ServiceView, service_view
-from kvstore.extensions.mesh.resources.model import LATER_KINDS, AnyResource, Kind
+from kvstore.extensions.mesh.resources.model import AnyResource, Kind
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.model.fields import ServiceName
 from kvstore.model.instances import Instance
@@ -43,18 +43,18 @@ KeyRanges = Sequence[tuple[bytes, bytes]]
 """(key, range_end) pairs, as in etcd requests."""
 
 
-def keys_of(kind: Kind | None, namespace: str, name: str) -> KeyRanges:
-    """Returns the key ranges of the matching resources. An empty argument matches everything.
-
-    Without a kind, the caller must filter `LATER_KINDS` by permission.
-    """
-    if not (kind or namespace or name):
-        return [_prefix_range(MESH_PREFIX)]
-    kinds = [kind] if kind else [each for each in Kind if each not in LATER_KINDS]
-    if name and namespace:
-        return [(resource_key(each, ResourceName(namespace, name)), b"") for each in kinds]
-    inner = f"{namespace}/" if namespace else ""
-    return [_prefix_range(MESH_PREFIX + f"{each.lower()}/{inner}".encode()) for each in kinds]
+def permit_listing(
+    access: AccessApi, principal: Principal | None, kind: Kind | None, namespace: str
+) -> None:
+    """Raises if a user may list no resources of a kind, or of any kind, in a namespace. Call it for
+    an empty result, which would otherwise suggest that the namespace has none."""
+    permissions = access.permissions(principal)
+    if permissions is None or not namespace:
+        return
+    kinds = [kind] if kind else list(Kind)
+    ranges = [_prefix_range(resource_key(each, ResourceName(namespace, ""))) for each in kinds]
+    if not any(permissions.readable.covers(*each) for each in ranges):
+        permissions.read(*ranges[0])
 
 
 def keys_of_service(service: ServiceName) -> KeyRanges:
@@ -110,15 +110,13 @@ class _ServiceSnapshot(NamedTuple):
         return iter(self.items)
 
 
-class ReadableSnapshot(NamedTuple):
-    """A snapshot of everything that a user may read. Safe to use from a thread."""
+class MeshState(NamedTuple):
+    """A snapshot of resources and services. Safe to use from a thread."""
 
     resources: Sequence[AnyResource]
     policies: Policies | None
     """The policies built from these resources, or None if they have not been built yet."""
     services: Mapping[ServiceName, RegisteredService]
-    unread: int
-    """Number of resources that the user may not read."""
     domain: str
     vacant: frozenset[ServiceName] = frozenset()
     """Services that once had instances and now have none."""
@@ -138,28 +136,42 @@ class ReadableSnapshot(NamedTuple):
             )
 
 
-async def readable_by(
+class UserView(NamedTuple):
+    """The state that proxies are configured from, and the part of it that a user may read."""
+
+    actual: MeshState
+    readable: MeshState
+    """The same object as `actual` if the user may read everything."""
+
+    @property
+    def unread(self) -> int:
+        """The number of resources that the user may not read."""
+        return len(self.actual.resources) - len(self.readable.resources)
+
+
+async def view_of(
     registry: RegistryApi, config: MeshConfigSource, access: AccessApi, principal: Principal | None
-) -> ReadableSnapshot:
-    """Returns a snapshot of everything that a user may read."""
-    all_vacant = await registry.vacant_services()
-    snapshot = await config.snapshot()
-    permissions = access.permissions(principal)
+) -> UserView:
+    """Returns the current state as a user sees it."""
+    vacant = frozenset(await registry.vacant_services())
+    policies = (await config.snapshot()).policies
     services: dict[ServiceName, RegisteredService] = {}
     count = 0
     for service in list(registry.services.values()):
-        if may_read(permissions, service.name):
-            services[service.name] = _ServiceSnapshot(tuple(service.instances()))
-            count += len(service.entries)
-            if count > _READ_BATCH_SIZE:
-                await asyncio.sleep(0)
-                count = 0
-    vacant = frozenset(name for name in all_vacant if may_read(permissions, name))
-    resources = snapshot.policies.resources
+        services[service.name] = _ServiceSnapshot(tuple(service.instances()))
+        count += len(service.entries)
+        if count > _READ_BATCH_SIZE:
+            await asyncio.sleep(0)
+            count = 0
+    actual = MeshState(policies.resources, policies, services, config.domain, vacant)
+    permissions = access.permissions(principal)
     if permissions is None:
-        return ReadableSnapshot(resources, snapshot.policies, services, 0, config.domain, vacant)
-    readable = set(access.readable(principal, (each.key for each in resources)))
-    visible = [each for each in resources if each.key in readable]
-    return ReadableSnapshot(
-        visible, None, services, len(resources) - len(visible), config.domain, vacant
+        return UserView(actual, actual)
+    readable = MeshState(
+        [each for each in actual.resources if permissions.readable.covers(each.key, b"")],
+        None,
+        {name: each for name, each in services.items() if may_read(permissions, name)},
+        config.domain,
+        frozenset(name for name in vacant if may_read(permissions, name)),
     )
+    return UserView(actual, readable)

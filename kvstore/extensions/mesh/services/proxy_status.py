@@ -9,6 +9,8 @@ from kvstore.api.member import MemberApi
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.mesh.proxies import GatewayAck, GatewayAcks, Proxy
 from kvstore.model.fields import ServiceName
+from kvstore.registry.authorization import may_read
+from kvstore.store.statemachine.auth.permissions import UserPermissions
 
 _METHOD: Final = "mesh_proxies"
 _ACKS_METHOD: Final = "mesh_gateway_acks"
@@ -33,6 +35,16 @@ class ProxyList(NamedTuple):
     """The proxies, sorted by name."""
     silent_members: list[int]
     """Members that did not respond, so their proxies are missing."""
+
+
+def may_see_proxy(permissions: UserPermissions | None, proxy: Proxy) -> bool:
+    """Returns whether a user may read the proxy's service. A proxy without a service requires
+    unrestricted access."""
+    if permissions is None:
+        return True
+    namespace, _, rest = proxy.name.partition("/")
+    service, _, id_ = rest.partition("/")
+    return bool(id_) and may_read(permissions, ServiceName(namespace, service))
 
 
 def _parse_items[T](response: Any, parse: Callable[[Any], T]) -> list[T] | None:

@@ -22,7 +22,7 @@ from kvstore.extensions.mesh.gateway_api.schema import SCHEMA
 from kvstore.extensions.mesh.gateway_reports import running_gateways
 from kvstore.extensions.mesh.lint import ClientType, LintWarning, check, unsupported
 from kvstore.extensions.mesh.lint.warning import format_list
-from kvstore.extensions.mesh.manifests.apply_plan import LoadResult, load, warnings
+from kvstore.extensions.mesh.manifests.apply_plan import LoadResult, load
 from kvstore.extensions.mesh.manifests.kinds import kind_of
 from kvstore.extensions.mesh.manifests.parser import Problem
 from kvstore.extensions.mesh.names import ResourceName, Scope, resource_key
@@ -34,15 +34,20 @@ from kvstore.extensions.mesh.services import messages
 from kvstore.extensions.mesh.services.config import MeshConfigSource
 from kvstore.extensions.mesh.services.kind_permissions import without_denied
 from kvstore.extensions.mesh.services.permissions import (
-    KeyRanges,
-    ReadableSnapshot,
-    keys_of,
+    MeshState,
+    UserView,
     keys_of_service,
+    permit_listing,
     permit_reading,
-    readable_by,
     resource_not_found,
+    view_of,
 )
-from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
+from kvstore.extensions.mesh.services.proxy_status import ProxyCollector, may_see_proxy
+from kvstore.extensions.mesh.services.redaction import (
+    explanation_for,
+    manifest_warnings,
+    warnings_for,
+)
 from kvstore.extensions.mesh.status.context import StatusContext
 from kvstore.extensions.mesh.status.reporter import StatusReporter
 from kvstore.frontends.grpc.call import Call
@@ -85,7 +90,9 @@ class MeshQueries:
             )
         namespace = request.namespace and check_label(request.namespace, "namespace")
         snapshot = await self._config.snapshot()
-        permit_reading(self._access, call.principal, keys_of(kind, namespace, request.name))
+        if kind and namespace and request.name:
+            key = resource_key(kind, ResourceName(namespace, request.name))
+            self._access.permit_read(call.principal, key)
         by_key = dict(self._registry.table(MESH_PREFIX).by_key)
         stored = {key: by_key[key] for key in self._access.readable(call.principal, by_key)}
         filters = kind or "", namespace, request.name
@@ -97,6 +104,8 @@ class MeshQueries:
             key = resource_key(kind, ResourceName(namespace or DEFAULT_NAMESPACE, request.name))
             title = "" if namespace else f"{kind} {request.name} in any namespace"
             raise resource_not_found(self._access, call.principal, self._registry, key, title)
+        if not resources:
+            permit_listing(self._access, call.principal, kind, namespace)
         if request.with_status:
             await self._status.add(resources, snapshot, by_key, call.principal)
         return pb.GetResponse(revision=self._registry.revision, documents=resources)
@@ -111,24 +120,21 @@ class MeshQueries:
             loaded = await self._threads.run(partial(load, files, scope))
             permissions = self._access.permissions(call.principal)
             loaded = without_denied(loaded, permissions, {}, writes=False)
-            keys: KeyRanges = [(each.resource.key, b"") for each in loaded.resources]
+            for each in loaded.resources:
+                self._access.permit_read(call.principal, each.resource.key)
+            find = partial(_lint_files, loaded)
         else:
-            loaded = LoadResult((), ())
             namespace = request.namespace and check_label(request.namespace, "namespace")
-            keys = keys_of(None, namespace, "")
-        readable = await readable_by(self._registry, self._config, self._access, call.principal)
-        permit_reading(self._access, call.principal, keys)
-        find = (
-            partial(_lint_files, loaded)
-            if request.files
-            else partial(_lint_stored, request.namespace)
-        )
-        checked_count, problems = await self._threads.run(lambda: find(readable))
+            find = partial(_lint_stored, namespace)
+        view = await view_of(self._registry, self._config, self._access, call.principal)
+        checked_count, problems = await self._threads.run(lambda: find(view))
+        if not (checked_count or request.files):
+            permit_listing(self._access, call.principal, None, request.namespace)
         connected = await self._proxies.collect()
         return pb.LintResponse(
             problems=problems,
             documents=checked_count,
-            unread=readable.unread,
+            unread=view.unread,
             connected=sorted({_target_of(each) for each in connected.proxies}),
             knows_connected=True,
         )
@@ -139,27 +145,28 @@ class MeshQueries:
         """Explains which configuration applies to a caller's requests to a service."""
         namespace = messages.namespace_of(request.namespace)
         concrete = messages.concrete_request(request, time.time())
-        readable = await readable_by(self._registry, self._config, self._access, call.principal)
+        view = await view_of(self._registry, self._config, self._access, call.principal)
         connected = await self._proxies.collect()
         sidecars = {each.name for each in connected.proxies}
-        explanation = await self._threads.run(
-            lambda: explain(
-                readable.push_context(),
-                request.service,
-                namespace,
-                request.caller,
-                sidecars,
-                concrete,
-            )
-        )
+
+        def explain_in(state: MeshState) -> Explanation:
+            push = state.push_context()
+            return explain(push, request.service, namespace, request.caller, sidecars, concrete)
+
+        explanation = await self._threads.run(partial(explanation_for, view, explain_in))
         if explanation.service:
             permit_reading(self._access, call.principal, keys_of_service(explanation.service))
         if not explanation.is_known:
-            raise _unknown_service(explanation, readable)
+            raise _unknown_service(explanation, view.readable)
         callers: list[Proxy] = []
         if explanation.service:
             fleet = await self._proxies.collect(explanation.service)
-            callers = [each for each in fleet.proxies if _belongs_to(each, explanation.caller)]
+            permissions = self._access.permissions(call.principal)
+            callers = [
+                each
+                for each in fleet.proxies
+                if _belongs_to(each, explanation.caller) and may_see_proxy(permissions, each)
+            ]
         # A host that is not in the registry has no sidecar.
         own = [
             each
@@ -171,7 +178,7 @@ class MeshQueries:
         more = _proxy_findings(callers, proxies)
         response: pb.ExplainResponse = messages.explanation(explanation, proxies, more)
         response.silent_members.extend(connected.silent_members)
-        response.unread = readable.unread
+        response.unread = view.unread
         return response
 
 
@@ -209,23 +216,25 @@ def _name(key: bytes) -> Any:
 # ---- lint ---------------------------------------------------------------------------------------
 
 
-def _lint_files(loaded: LoadResult, readable: ReadableSnapshot) -> tuple[int, list[Any]]:
+def _lint_files(loaded: LoadResult, view: UserView) -> tuple[int, list[Any]]:
     """Lints manifests. Resources that fail validation are not checked further."""
     problems = [each for each in loaded.problems if not each.is_warning or not each.resource]
-    problems += warnings(loaded.resources, readable.resources, readable.views(), readable.domain)
+    problems += manifest_warnings(view, loaded.resources)
     results = [messages.problem_message(each) for each in problems]
     for parsed in loaded.resources:
         results += _unsupported_warnings(parsed.resource, parsed.source)
     return len(loaded.resources), _group_by_resource(results)
 
 
-def _lint_stored(namespace: str, readable: ReadableSnapshot) -> tuple[int, list[Any]]:
+def _lint_stored(namespace: str, view: UserView) -> tuple[int, list[Any]]:
     """Lints the stored resources of one namespace, or of all if `namespace` is empty."""
-    resources = [each for each in readable.resources if namespace in ("", each.name.namespace)]
+    resources = [each for each in view.readable.resources if namespace in ("", each.name.namespace)]
     keys = {each.key for each in resources}
     results = [
         messages.problem_message(Problem("", 0, it.field, it.text, True, str(it.resource)))
-        for it in check(readable.resources, readable.views(), readable.domain)
+        for it in warnings_for(
+            view, lambda state: check(state.resources, state.views(), state.domain)
+        )
         if it.resource.key in keys
     ]
     for resource in resources:
@@ -256,7 +265,7 @@ def _group_by_resource(problems: list[Any]) -> list[Any]:
 # ---- explanations -------------------------------------------------------------------------------
 
 
-def _unknown_service(explanation: Explanation, readable: ReadableSnapshot) -> EtcdError:
+def _unknown_service(explanation: Explanation, readable: MeshState) -> EtcdError:
     """Returns the error for an unknown service, suggesting a similar name."""
     names = [f"{each.service}.{each.namespace}" for each in readable.services]
     near = difflib.get_close_matches(explanation.host, names, 1)

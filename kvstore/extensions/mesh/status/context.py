@@ -12,8 +12,9 @@ from kvstore.extensions.mesh.gateway_api.conditions import ResourceCondition
 from kvstore.extensions.mesh.gateway_api.grants import Grants
 from kvstore.extensions.mesh.gateway_api.listeners import BoundListener
 from kvstore.extensions.mesh.gateway_api.values import GatewayClass, KubernetesGateway
-from kvstore.extensions.mesh.gateway_reports import RunningGateway, serving
-from kvstore.extensions.mesh.names import Host, ResourceName
+from kvstore.extensions.mesh.gateway_reports import RunningGateway
+from kvstore.extensions.mesh.names import ROOT_NAMESPACE, Host, ResourceName
+from kvstore.extensions.mesh.policy.gateway_selection import serves
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.proxies import GatewayAcks
 from kvstore.extensions.mesh.resources.model import (
@@ -23,7 +24,7 @@ from kvstore.extensions.mesh.resources.model import (
     group_by_key,
     of_kind,
 )
-from kvstore.model.fields import ServiceName
+from kvstore.model.fields import DEFAULT_NAMESPACE, ServiceName
 
 CONTROLLER_NAME: Final = "kvstore.local/gateway-controller"
 """The `controllerName` for parents without a stored GatewayClass."""
@@ -112,9 +113,9 @@ class StatusContext:
         return found
 
     @cached_property
-    def _controllers(self) -> Mapping[str, str]:
-        classes = reversed(of_kind(self.policies.resources, GatewayClass))
-        return {each.name.name: each.spec.controller for each in classes}
+    def _controllers(self) -> Mapping[ResourceName, str]:
+        classes = of_kind(self.policies.resources, GatewayClass)
+        return {each.name: each.spec.controller for each in classes}
 
     @cached_property
     def _failures(self) -> Mapping[bytes, Sequence[ResourceCondition]]:
@@ -139,13 +140,22 @@ class StatusContext:
         return condition.text
 
     def controller_of(self, gateway: MeshResource[KubernetesGateway] | None) -> str:
-        """Returns the `controllerName` under which status is reported for a Gateway."""
-        class_name = gateway.spec.class_name if gateway else ""
-        return self._controllers.get(class_name, CONTROLLER_NAME)
+        """Returns the `controllerName` under which status is reported for a Gateway. Manifests give
+        a GatewayClass no namespace, so it is usually stored in the default one."""
+        if gateway is None:
+            return CONTROLLER_NAME
+        namespaces = (gateway.name.namespace, ROOT_NAMESPACE, DEFAULT_NAMESPACE)
+        names = (ResourceName(each, gateway.spec.class_name) for each in namespaces)
+        return next(filter(None, map(self._controllers.get, names)), CONTROLLER_NAME)
 
     def processes_of(self, gateway: MeshResource[KubernetesGateway]) -> Sequence[RunningGateway]:
         """Returns the gateway processes that serve a Gateway."""
-        return serving(self.gateways, gateway.name, gateway.spec.selector)
+        selector, namespaces = gateway.spec.selector, self.namespaces_of(gateway)
+        return [each for each in self.gateways if serves(each, gateway.name, selector, namespaces)]
+
+    def namespaces_of(self, gateway: MeshResource[KubernetesGateway]) -> tuple[str, ...]:
+        """Returns the namespaces whose gateway processes may serve a Gateway."""
+        return self.policies.ownership.namespaces_of(gateway.kind, gateway.name.namespace)
 
     def existence(self, type_: str, reason: str, host: Host, namespace: str) -> StatusCondition:
         """Returns a condition that fails with `reason` if a host does not exist."""

@@ -284,8 +284,13 @@ def _acknowledged(
 ) -> StatusCondition:
     processes = context.processes_of(gateway)
     if not processes:
-        running = [each.labels for each in context.gateways]
-        message = why_unselected(gateway.spec.selector, running, is_istio=False)
+        message = why_unselected(
+            gateway.name.namespace,
+            gateway.spec.selector,
+            context.namespaces_of(gateway),
+            context.gateways,
+            is_istio=False,
+        )
         return failed(PROGRAMMED, "Pending", message)
     acks = [context.acks.by_node.get(_node(each)) for each in processes]
     if count := sum(ack.revision >= revision for ack in acks if ack):

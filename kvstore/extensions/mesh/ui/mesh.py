@@ -2,25 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any, Final
 
 from kvstore.api.context import ExtensionContext
-from kvstore.api.store import StoreApi
 from kvstore.base.timestamps import format_time
-from kvstore.errors import EtcdError, detach
 from kvstore.extensions.mesh.proxies import Proxy
 from kvstore.extensions.mesh.quotas.names import CLIENT_CHARS_MAX
 from kvstore.extensions.mesh.quotas.records import USAGE_DAYS, client_json, plan_json, usage_json
-from kvstore.extensions.mesh.services.proxy_status import ProxyCollector
+from kvstore.extensions.mesh.services.proxy_status import ProxyCollector, may_see_proxy
 from kvstore.extensions.mesh.status.summary import with_status
-from kvstore.extensions.mesh.traffic_stats import (
-    REPORTS_PREFIX,
-    WATCHERS_PREFIX,
-    TrafficReports,
-    edge_json,
-)
-from kvstore.extensions.ui import limits
+from kvstore.extensions.mesh.traffic_stats import edge_json, edges_of
 from kvstore.extensions.ui.request import ANY_NAMESPACE, ApiRequest, ApiRoute, HandlerGroup, Param
 from kvstore.extensions.ui.response import respond
 from kvstore.extensions.ui.schemas import (
@@ -35,16 +26,11 @@ from kvstore.extensions.ui.schemas import (
 )
 from kvstore.frontends.grpc.in_process import InProcessCalls
 from kvstore.frontends.http.response import Response
-from kvstore.model.fields import ServiceName
 from kvstore.pb import gateway_pb2
 from kvstore.pb import mesh_pb2 as pb
-from kvstore.pb.rpc_pb2 import PutRequest, RangeRequest
-from kvstore.registry.authorization import PRINCIPAL, may_read
-from kvstore.store.statemachine.auth.permissions import UserPermissions
-from kvstore.store.statemachine.auth.principal import MEMBER
 
 _GET: Final = "/kvstore.mesh.v1.Mesh/Get"
-_STATS_END: Final = REPORTS_PREFIX[:-1] + b"0"
+_TRAFFIC: Final = "/kvstore.mesh.v1.Mesh/GetTraffic"
 
 CLIENT: Final = string_up_to(
     CLIENT_CHARS_MAX, pattern="^([A-Za-z0-9]([A-Za-z0-9._@+-]*[A-Za-z0-9])?)?$"
@@ -68,6 +54,7 @@ class MeshHandlers(HandlerGroup):
             "Get request rate, latency and errors between services. Sidecars report only while "
             "this endpoint is being polled.",
             CALLS,
+            (ANY_NAMESPACE,),
         ),
         ApiRoute(
             "mesh_policies",
@@ -89,13 +76,12 @@ class MeshHandlers(HandlerGroup):
     def __init__(self, context: ExtensionContext, calls: InProcessCalls) -> None:
         super().__init__(context, calls)
         self._proxies = self._member.shared(ProxyCollector)
-        self._traffic = _Traffic(self._store)
 
     async def mesh_calls(self, req: ApiRequest) -> Response:
         """GET /mesh/calls"""
-        self._access.permit_read(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
-        calls = await self._traffic.read()
-        self._access.permit_read(PRINCIPAL.get(), REPORTS_PREFIX, _STATS_END)
+        request = pb.TrafficRequest(namespace=req.text("namespace"))
+        response = await self._calls.call(_TRAFFIC, request, req.caller)
+        calls = [edge_json(each) for each in edges_of(response.reports)]
         return respond({"revision": self._store.revision, "calls": calls})
 
     async def mesh_policies(self, req: ApiRequest) -> Response:
@@ -116,20 +102,10 @@ class MeshHandlers(HandlerGroup):
         return respond(
             {
                 "revision": self._store.revision,
-                "proxies": [_proxy(each) for each in proxies if _may_see(permissions, each)],
+                "proxies": [_proxy(each) for each in proxies if may_see_proxy(permissions, each)],
                 "silent_members": [f"{each:x}" for each in unresponsive],
             }
         )
-
-
-def _may_see(permissions: UserPermissions | None, proxy: Proxy) -> bool:
-    """Returns whether the client may read the proxy's service. A proxy without a service requires
-    unrestricted access."""
-    if permissions is None:
-        return True
-    namespace, _, rest = proxy.name.partition("/")
-    service, _, id_ = rest.partition("/")
-    return bool(id_) and may_read(permissions, ServiceName(namespace, service))
 
 
 def _proxy(proxy: Proxy) -> dict[str, Any]:
@@ -146,50 +122,6 @@ def _proxy(proxy: Proxy) -> dict[str, Any]:
             for document in each.documents or ("",)
         ],
     }
-
-
-class _Traffic:
-    """Reads the agents' traffic reports. Agents report only while a viewer key exists in the
-    store."""
-
-    def __init__(self, store: StoreApi) -> None:
-        self._store = store
-        self._reports = TrafficReports()
-        self._lease = 0
-        self._read_at = float("-inf")
-        self._lock = asyncio.Lock()
-
-    async def read(self) -> list[dict[str, Any]]:
-        """Returns the traffic of the last few seconds. Concurrent requests share one read."""
-        async with self._lock:
-            now = asyncio.get_running_loop().time()
-            if now - self._read_at >= limits.TRAFFIC_S:
-                self._read_at = now
-                await self._register_viewer()
-                request = RangeRequest(key=REPORTS_PREFIX, range_end=_STATS_END, serializable=True)
-                response = await self._store.range(request)
-                self._reports.update(response.kvs, now)
-            return [edge_json(each) for each in self._reports.edges]
-
-    async def _register_viewer(self) -> None:
-        """Creates or renews the viewer key. Errors are ignored: without a leader, existing reports
-        can still be read."""
-        store = self._store
-        try:
-            async with asyncio.timeout(limits.VIEWER_WRITE_TIMEOUT_S):
-                if self._lease and await store.renew(self._lease, MEMBER):
-                    return
-                lease = store.new_lease_id()
-                await store.grant(lease, limits.VIEWER_LEASE_S, MEMBER)
-                put = PutRequest(key=WATCHERS_PREFIX + f"{lease:x}".encode(), lease=lease)
-                await store.write(put, MEMBER)
-                # Store the lease last. If the request were canceled earlier, later requests would
-                # renew a lease that has no key.
-                self._lease = lease
-        except EtcdError as error:
-            detach(error)
-        except TimeoutError:
-            pass
 
 
 _SERVICE: Final = "/kvstore.gateway.v1.Gateway/"

@@ -93,14 +93,16 @@ class ClientAccess:
             return
         for service in dict.fromkeys((client.service, client.caller.labels.get("app", ""))):
             key = SERVICES_PREFIX + f"{client.namespace}/{service}/{client.id}".encode()
-            if not self._permissions.writable.covers(key, b""):
+            try:
+                self._permissions.write(key)
+            except EtcdError as error:
                 name = self.user.user if self.user else "an anonymous client"
                 text = (
                     "discovery: cannot send the inbound configuration of "
                     f"{client.namespace}/{service} to {name}: write permission on {key.decode()} "
                     "is required"
                 )
-                raise EtcdError(Code.PERMISSION_DENIED, text)
+                raise EtcdError(Code.PERMISSION_DENIED, text).with_detail(error.detail) from None
 
     @property
     def hidden(self) -> list[str]:

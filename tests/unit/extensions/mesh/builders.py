@@ -55,6 +55,21 @@ def document(
     return replace(found.resources[0], created=created)
 
 
+def grant(namespace: str, kind: str, grantee: str, service: str = "") -> AnyResource:
+    """Returns a ReferenceGrant for Istio resources: to a service, or else to the namespace."""
+    to = f"kind: Service, name: {service}" if service else "kind: Namespace"
+    text = f"""
+apiVersion: gateway.networking.k8s.io/v1
+kind: ReferenceGrant
+metadata: {{name: {grantee}-{kind}}}
+spec:
+  from: [{{group: networking.istio.io, kind: {SHORT[kind]}, namespace: {grantee}}}]
+  to: [{{group: "", {to}}}]
+"""
+    (found,) = read(text, "grant.yaml", Scope(namespace)).resources
+    return found
+
+
 def route(fields: str) -> str:
     """Returns a VirtualService spec with one route to payment that has these additional fields."""
     target = "route: [{destination: {host: payment}}]"

@@ -51,7 +51,13 @@ MISSING = "gateway one cannot use the certificate {}/web: not found"
 def test_lint_reports_missing_credentials(metadata: dict[str, str], expected: list[str]) -> None:
     instance = Workload("one", {"istio": "ingressgateway", "credentials": "true", **metadata}, {})
     services = [ServiceView(ServiceName("default", "gateway"), (instance,))]
-    warnings = check(parsed(gateway("shop"), gateway("bank")), services)
+    grantees = [
+        {"group": "gateway.networking.k8s.io", "kind": "Gateway", "namespace": each}
+        for each in ("shop", "bank")
+    ]
+    spec = {"from": grantees, "to": [{"group": "", "kind": "Namespace"}]}
+    grant = document("ReferenceGrant", "teams", "default", **spec)
+    warnings = check(parsed(gateway("shop"), gateway("bank"), grant), services)
     assert [each.text.partition(";")[0] for each in warnings] == expected
 
 

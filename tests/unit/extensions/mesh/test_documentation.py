@@ -23,6 +23,7 @@ PAGES = {
     DOCS / "gateway-api.md": (gateway_api_page, [*gateway_api.SCHEMA]),
 }
 SET_INDIRECTLY = {
+    "Gateway": {"namespaces"},
     "HttpMatch": {"claims", "without_claims"},  # set through `headers`
     "Target": {"headers"},  # TCP and TLS targets have none
     "StreamMatch": {"sni_hosts"},  # only TLS matches have these

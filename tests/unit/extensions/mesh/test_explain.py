@@ -189,7 +189,8 @@ def test_a_gateway_that_is_unserved_because_of_its_labels_is_reported() -> None:
         return topics(found)["gateways"]
 
     assert finding("shop")[0] is True
-    cause = "selector matches no running gateway; start one: kvstore gateway run --label team=shop"
+    command = "kvstore gateway run -n shop --label team=shop"
+    cause = f"selector matches no running gateway; start one: {command}"
     assert finding("bank") == (False, f"do not serve Gateway shop/edge: {cause}")
 
 

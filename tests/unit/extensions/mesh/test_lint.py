@@ -11,7 +11,7 @@ from kvstore.extensions.mesh.policy.workloads import ServiceView, Workload, labe
 from kvstore.extensions.mesh.resources.registry_entries import Locality
 from kvstore.model.instances import Instance
 from kvstore.model.names import ServiceName
-from tests.unit.extensions.mesh.builders import document, route
+from tests.unit.extensions.mesh.builders import document, grant, route
 
 PAYMENT = ServiceName("shop", "payment")
 
@@ -231,7 +231,7 @@ CASES = [
     ),
     (
         [("gw", gateway("a.b.c", "selector: {room: attic}"))],
-        "matches no running gateway; start one: kvstore gateway run --label room=attic",
+        "matches no running gateway; start one: kvstore gateway run -n shop --label room=attic",
     ),
     ([("gw", NAMED % "SIMPLE")], "clients get the gateway's default certificate"),
     ([("gw", NAMED % "MUTUAL")], "the client CA is not available"),
@@ -315,7 +315,10 @@ def test_policy_that_selects_nothing_is_reported(
 
 def test_rule_in_another_namespace_hides_the_subset() -> None:
     hiding = document(
-        "dr", "host: payment.shop\ntrafficPolicy: {tls: {mode: SIMPLE}}", "own", "cart"
+        "dr",
+        "host: payment.shop\nexportTo: [.]\ntrafficPolicy: {tls: {mode: SIMPLE}}",
+        "own",
+        "cart",
     )
     resources = [document("vs", SUBSET.replace("v3", "v1")), document("dr", V1), hiding]
     (found,) = check(resources, SERVICES)
@@ -330,9 +333,11 @@ def test_subset_must_be_defined_in_the_service_namespace() -> None:
         "vs", SUBSET.replace("payment", "payment.shop").replace("v3", "v1"), "a", "ops"
     )
     rule = V1.replace("payment", "payment.shop")
-    (found,) = check([remote, document("dr", rule, "b", "ops")], SERVICES)
+    allowed = grant("shop", "vs", "ops", "payment")
+    private = document("dr", f"exportTo: [.]\n{rule}", "b", "ops")
+    (found,) = check([remote, allowed, private], SERVICES)
     assert "callers in shop get a 503 because no DestinationRule applies there" in found.text
-    assert check([remote, document("dr", rule, "b", "shop")], SERVICES) == []
+    assert check([remote, allowed, document("dr", rule, "b", "shop")], SERVICES) == []
 
 
 def test_hosts_use_the_mesh_domain() -> None:

@@ -24,8 +24,8 @@ from tests.support.mesh.gateway_api import document, gateway, listener, route, r
 
 GROUP = "gateway.networking.k8s.io"
 REPORT = GatewayReport({"shop/good": "", "shop/bad": "no key"}, {"shop/good": ""}, is_complete=True)
-PROCESS = RunningGateway("g1", "default", "10.0.0.1", dict((CREDENTIALS_LABEL,)), REPORT)
-NODE = "default/gateway/g1"
+PROCESS = RunningGateway("g1", "shop", "10.0.0.1", dict((CREDENTIALS_LABEL,)), REPORT)
+NODE = "shop/gateway/g1"
 
 
 def acks(revision: int = 99, errors: dict[str, str] | None = None) -> GatewayAcks:
@@ -180,7 +180,7 @@ def test_an_unserved_gateway_names_the_cause(listeners: list[Any]) -> None:
         assert programmed["message"] in problem
         return str(programmed["message"])
 
-    labels, start = {"team": "shop"}, "start one: kvstore gateway run --label team=shop"
+    labels, start = {"team": "shop"}, "start one: kvstore gateway run -n shop --label team=shop"
     assert problems(labels, {"team": "bank"}) == (
         f"no running gateway has the labels in spec.infrastructure.labels; remove them, or {start}"
     )

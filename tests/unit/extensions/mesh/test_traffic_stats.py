@@ -82,6 +82,22 @@ def test_envoy_stats_are_parsed() -> None:
         read_stats({})
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        b"[NaN,[]]",
+        b'[2,[["a",80,"",{"2xx":Infinity},[],0,0]]]',
+        b'[2,[["a",80,"",{"2xx":-5},[],0,0]]]',
+        b'[2,[["\\u001b[2J",80,"",{"2xx":1},[],0,0]]]',
+        b"[" * 100_000,
+    ],
+    ids=["nan", "infinite", "negative", "control character", "nested"],
+)
+def test_report_that_would_break_the_view_of_all_namespaces_is_invalid(text: bytes) -> None:
+    with pytest.raises(ValueError, match="invalid traffic report"):
+        read_report(text)
+
+
 def test_agent_reports_are_aggregated() -> None:
     calls = {PAYMENT: RequestStats({"2xx": 97, "5xx": 3}, {1.0: 80, 1000.0: 20}, 1)}
     text = write_report(TrafficReport(2.0, calls)).encode()

@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 
 from kvstore.base.metrics import FastHistogram
+from kvstore.extensions.mesh.limits import STATS_READ_INTERVAL_S
 from kvstore.extensions.mesh.traffic_stats import (
-    WATCHERS_PREFIX,
     Callee,
     RequestStats,
     TrafficReport,
+    channel_of,
     report_key,
     write_report,
 )
@@ -28,6 +29,7 @@ from tests.support.event_loops import on_loop
 from tests.support.ui.site import site
 from tests.unit.extensions.ui.test_services import fetch_json
 
+VIEWERS = channel_of("default").viewers.decode()
 POLICY = b"""
 apiVersion: networking.istio.io/v1
 kind: VirtualService
@@ -75,14 +77,14 @@ async def test_mesh_traffic_is_reported_while_it_is_viewed(tmp_path: Path) -> No
         body = await fetch_json(opened, "GET", "/api/v1/mesh/calls")
         assert body["calls"] == []
         # The viewer key makes the agents report.
-        prefix = WATCHERS_PREFIX.decode()
+        prefix = VIEWERS
         (viewer,) = (await fetch_json(opened, "GET", f"/api/v1/keys?prefix={prefix}"))["keys"]
         assert viewer["lease"]
         calls = {Callee("payment.default", 8080): RequestStats({"2xx": 9, "5xx": 1}, {2.0: 10})}
         key = report_key("default", "order", "o1").decode()
         report = write_report(TrafficReport(2.0, calls)).encode()
         await fetch_json(opened, "PUT", f"/api/v1/keys/{key}", data=report)
-        await asyncio.sleep(1.1 * limits.TRAFFIC_S)
+        await asyncio.sleep(1.1 * STATS_READ_INTERVAL_S)
         (edge,) = (await fetch_json(opened, "GET", "/api/v1/mesh/calls"))["calls"]
         assert (edge["caller"], edge["callee"], edge["failed"]) == ("order", "payment.default", 0.1)
 
@@ -100,7 +102,7 @@ async def test_mesh_traffic_is_reported_while_it_is_viewed(tmp_path: Path) -> No
 async def test_interrupted_mesh_view_does_not_block_later_reports(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(limits, "TRAFFIC_S", 0.0)
+    monkeypatch.setattr("kvstore.extensions.mesh.services.traffic.STATS_READ_INTERVAL_S", 0.0)
     async with site(tmp_path) as opened:
         (registry,) = opened.world.registries.values()
         submit = registry.member.write_async
@@ -114,7 +116,7 @@ async def test_interrupted_mesh_view_does_not_block_later_reports(
             patched.setattr(registry.member, "write_async", leave)
             await fetch_json(opened, "GET", "/api/v1/mesh/calls")
         await fetch_json(opened, "GET", "/api/v1/mesh/calls")
-        body = await fetch_json(opened, "GET", f"/api/v1/keys?prefix={WATCHERS_PREFIX.decode()}")
+        body = await fetch_json(opened, "GET", f"/api/v1/keys?prefix={VIEWERS}")
         assert len(body["keys"]) == 1
 
 

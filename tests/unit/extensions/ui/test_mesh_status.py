@@ -26,9 +26,8 @@ async def test_a_gateway_at_another_member_programs_a_listener(tmp_path: Path) -
         )
         process = payment(1, ttl_s=3600, service="gateway", metadata=GATEWAY_LABELS)
         await register(node, process)
-        await put(
-            node, b"/kvstore/mesh/kubernetesgateway/shop/edge", json.dumps(gateway()).encode()
-        )
+        edge = gateway() | {"metadata": {"name": "edge"}}
+        await put(node, b"/kvstore/mesh/kubernetesgateway/default/edge", json.dumps(edge).encode())
         await opened.world.registries[node.config.name].catalog.wait_in_sync()
 
         async def programmed(revision: int) -> str:

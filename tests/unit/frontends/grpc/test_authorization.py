@@ -110,11 +110,13 @@ EXAMPLES: Final[dict[str, Any]] = {
     "DeleteNamespace": registry_pb2.DeleteNamespaceRequest(namespace="n"),
     "ListNamespaces": registry_pb2.ListNamespacesRequest(),
     "Apply": mesh_pb2.ApplyRequest(files=[mesh_pb2.File(content=POLICY)]),
-    "Mesh.Get": mesh_pb2.GetRequest(),
+    "Mesh.Get": mesh_pb2.GetRequest(namespace="n"),
     "Mesh.Delete": mesh_pb2.DeleteRequest(files=[mesh_pb2.File(content=POLICY)]),
-    "Lint": mesh_pb2.LintRequest(),
+    "Lint": mesh_pb2.LintRequest(namespace="n"),
     "Mesh.Explain": mesh_pb2.ExplainRequest(service="s"),
     "Follow": mesh_pb2.FollowRequest(service="s"),
+    "GetTraffic": mesh_pb2.TrafficRequest(namespace="n"),
+    "AllocateAddresses": mesh_pb2.AddressesRequest(services=["n/s"]),
     "SetPlan": gateway_pb2.SetPlanRequest(plan=gateway_pb2.Plan(name="p", per_day=1)),
     "PutPlan": gateway_pb2.PutPlanRequest(plan=gateway_pb2.Plan(name="p", per_hour=1)),
     "ListPlans": gateway_pb2.ListPlansRequest(),
@@ -128,7 +130,7 @@ EXAMPLES: Final[dict[str, Any]] = {
     "Gateway.Apply": gateway_pb2.ApplyRequest(plans=[gateway_pb2.Plan(name="q", per_day=1)]),
     "GetUsage": gateway_pb2.GetUsageRequest(),
 }
-FOR_EVERY_USER: Final = ("LeaseGrant",)
+FOR_EVERY_USER: Final = ("LeaseGrant", "AllocateAddresses")
 LAST: Final = ("AuthDisable",)
 
 EMPTY, DENIED, BAD = "user name is empty", "permission denied", "invalid auth token"

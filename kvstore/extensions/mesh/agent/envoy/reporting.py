@@ -1,9 +1,9 @@
 """Reports an application's outbound traffic while `kvstore mesh top` is running.
 
 Members do not see mesh traffic, and continuous reports would mostly go unread. Each agent
-therefore watches a prefix, which is free while it is empty. `kvstore mesh top` writes a leased
-key there. While that key exists, each agent writes its statistics to its own key under the same
-lease, so the reports disappear along with the viewer.
+therefore watches a prefix of its namespace, which is free while it is empty. A member writes a
+leased key there for `kvstore mesh top`. While that key exists, each agent writes its statistics to
+its own key under the same lease, so the reports disappear along with the viewer.
 """
 
 from __future__ import annotations
@@ -14,17 +14,19 @@ from collections.abc import Mapping
 
 from kvstore.agent.config import ServiceConfig
 from kvstore.base.backoff import Backoff
-from kvstore.client import KvError
+from kvstore.client import KeyValue, KvError
 from kvstore.client.aio import AsyncClient, AsyncTreeCache
 from kvstore.errors import Code
 from kvstore.extensions.mesh.agent.envoy import limits
 from kvstore.extensions.mesh.agent.envoy.admin import Admin, AdminError
 from kvstore.extensions.mesh.limits import STATS_INTERVAL_S
 from kvstore.extensions.mesh.traffic_stats import (
-    WATCHERS_PREFIX,
+    OLD_AGENTS_ONLY,
+    SHARED_CHANNEL,
     Callee,
     RequestStats,
     TrafficReport,
+    channel_of,
     increase,
     report_key,
     write_report,
@@ -35,36 +37,51 @@ _LOG = logging.getLogger(__name__)
 
 async def run_reporter(client: AsyncClient, admin: Admin, config: ServiceConfig) -> None:
     """Reports traffic until the cluster denies permission."""
+
+    async def to_own_channel() -> None:
+        key = report_key(config.namespace, config.service, config.id)
+        denial = await _serve_viewers(client, admin, channel_of(config.namespace).viewers, key)
+        _LOG.info(
+            "cannot report the traffic of %s to `kvstore mesh top`: %s", config.service, denial
+        )
+
+    # Viewers of version 1.1.0 read only the shared channel. A team has no permission there.
+    shared_key = (
+        SHARED_CHANNEL.reports + f"{config.namespace}/{config.service}/{config.id}".encode()
+    )
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(to_own_channel())
+        tasks.create_task(_serve_viewers(client, admin, SHARED_CHANNEL.viewers, shared_key))
+
+
+async def _serve_viewers(client: AsyncClient, admin: Admin, prefix: bytes, key: bytes) -> str:
+    """Writes reports to `key` for the viewers under a prefix. Returns the cluster's denial."""
     backoff = Backoff(STATS_INTERVAL_S, limits.REPEATED_S)
     while True:
         try:
-            async with AsyncTreeCache(client, WATCHERS_PREFIX) as viewers:
-                await _report(client, admin, config, viewers)
+            async with AsyncTreeCache(client, prefix) as viewers:
+                await _report(client, admin, key, viewers)
         except KvError as error:
             if error.code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED):
-                _LOG.info(
-                    "cannot report the traffic of %s to `kvstore mesh top`: %s; grant read and "
-                    "write access to /kvstore/figures/",
-                    config.service,
-                    error.message,
-                )
-                return
+                return error.explanation
             _LOG.debug("cannot report traffic statistics: %s", error)
         await asyncio.sleep(backoff.next_s())
 
 
-async def _report(
-    client: AsyncClient, admin: Admin, config: ServiceConfig, viewers: AsyncTreeCache
-) -> None:
+def _newest_viewer(viewers: AsyncTreeCache) -> KeyValue | None:
+    """Returns the viewer that is likely to stay longest."""
+    candidates = (each for each in viewers.items() if each.value != OLD_AGENTS_ONLY)
+    return max(candidates, key=lambda each: each.create_revision, default=None)
+
+
+async def _report(client: AsyncClient, admin: Admin, key: bytes, viewers: AsyncTreeCache) -> None:
     clock = asyncio.get_running_loop().time
-    key = report_key(config.namespace, config.service, config.id)
     while True:
-        await viewers.wait_for(len)
+        await viewers.wait_for(_newest_viewer)
         before, started_at = await _read_stats(admin), clock()
         while True:
             await asyncio.sleep(STATS_INTERVAL_S)
-            # The newest viewer is likely to stay longest.
-            viewer = max(viewers.items(), key=lambda each: each.create_revision, default=None)
+            viewer = _newest_viewer(viewers)
             if viewer is None:
                 break
             now, ended_at = await _read_stats(admin), clock()

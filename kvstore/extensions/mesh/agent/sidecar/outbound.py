@@ -11,9 +11,8 @@ sidecar therefore avoids the ports of local applications by adding `PORT_STEP`.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
-from collections.abc import Collection, Container, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from kvstore.agent import limits
@@ -21,17 +20,21 @@ from kvstore.agent.config import ServiceConfig
 from kvstore.agent.exits import AgentExit, StartError
 from kvstore.agent.registration import PERMANENT_ERRORS
 from kvstore.base.backoff import Backoff
-from kvstore.client import Get, KeyValue, KvError, ModRevision, Put, RangeResult
+from kvstore.client import KvError, ModRevision, Put
 from kvstore.client.aio import AsyncClient
+from kvstore.client.call import Effect, Unary, as_is
 from kvstore.client.registry import Health, Instance, Selection
+from kvstore.errors import Code
 from kvstore.extensions.mesh.agent.envoy.addresses import ReservedAddresses, format_address
 from kvstore.extensions.mesh.agent.envoy.port_claims import PORT_MAX
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
 from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress
 from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream, parse_upstreams
 from kvstore.extensions.mesh.resources.common_types import application_ports
+from kvstore.extensions.mesh.sidecar_addresses import free_address, new_addresses, stored_address
 from kvstore.model.fields import ServiceName
 from kvstore.model.names import ADDRESSES_PREFIX, address_key
+from kvstore.pb import mesh_pb2 as pb
 
 PORT_STEP: Final = 10_000
 """Offset of a sidecar's port from a port that the application may use."""
@@ -106,7 +109,7 @@ async def _ports(
             )
             instances = result.instances
         except KvError as error:
-            _LOG.warning("cannot look up the ports of %s: %s", service, error.message)
+            _LOG.warning("cannot look up the ports of %s: %s", service, error.explanation)
     known: dict[str, int] = {}
     used_here = set(config.ports.values())
     for each in instances:
@@ -153,21 +156,6 @@ def _allocate(
     return UpstreamRoute(tuple(outbound), UpstreamAddress(upstream.variable_prefix, ip, named))
 
 
-_NETWORKS: Final = 254 * 256
-"""127.1.0.0/24 to 127.254.255.0/24. The remaining loopback networks are left for manual use."""
-
-
-def free_address(name: str, taken: Container[str] = ()) -> str:
-    """Returns the first address of a free network, preferring one derived from a hash of `name`."""
-    start = int.from_bytes(hashlib.blake2b(name.encode(), digest_size=4).digest(), "big")
-    for number in range(start, start + _NETWORKS):
-        high, low = divmod(number % _NETWORKS, 256)
-        address = f"127.{high + 1}.{low}.1"
-        if address not in taken:
-            return address
-    raise ValueError(f"no free address for {name}: all {_NETWORKS} networks are allocated")
-
-
 def own_addresses(address: str) -> Iterable[str]:
     """Returns the addresses in a service's network that are available to individual sidecars."""
     network = address.rpartition(".")[0]
@@ -183,19 +171,10 @@ async def cluster_addresses(
     backoff = Backoff(limits.BACKOFF_MIN_S, limits.BACKOFF_MAX_S)
     while pending:
         try:
-            addresses = await _read_addresses(client, pending)
-            missing = [each for each in pending if each not in addresses]
-            if not missing:
-                return addresses
-            await _add(client, missing)
+            return await _request_addresses(client, pending)
         except KvError as error:
-            if error.code in PERMANENT_ERRORS:
-                _LOG.warning(
-                    "cannot allocate DNS addresses for upstreams: %s; grant read and write access "
-                    "to %s",
-                    error.message,
-                    ADDRESSES_PREFIX.decode(),
-                )
+            if error.code in (*PERMANENT_ERRORS, Code.FAILED_PRECONDITION):
+                _LOG.warning("cannot allocate DNS addresses for upstreams: %s", error.explanation)
                 break
             if backoff.is_first:
                 _LOG.warning("the cluster is unavailable: %s; retrying", error.message)
@@ -203,35 +182,29 @@ async def cluster_addresses(
     return {}
 
 
-async def _read_addresses(
+async def _request_addresses(
     client: AsyncClient, services: list[ServiceName]
 ) -> dict[ServiceName, str]:
-    response = await client.txn().then(*(Get(address_key(each)) for each in services)).commit()
-    addresses = {}
-    for service, each in zip(services, response.responses, strict=True):
-        kvs = each.kvs if isinstance(each, RangeResult) else ()
-        if kvs and (address := _text(kvs[0])).startswith("127."):
-            addresses[service] = address
-    return addresses
+    request = pb.AddressesRequest(services=map(str, services))
+    try:
+        found = (await client.call(Unary.of(request, Effect.REPEATABLE, as_is))).addresses
+    except KvError as error:
+        if error.code is not Code.UNIMPLEMENTED:
+            raise
+        return await _allocate_directly(client, services)
+    return {each: found[str(each)] for each in services if str(each) in found}
 
 
-async def _add(client: AsyncClient, services: list[ServiceName]) -> None:
-    """Allocates addresses. Does nothing if another agent allocates concurrently."""
-    response = await client.get_prefix(ADDRESSES_PREFIX)
-    taken = set(map(_text, response.kvs))
-    allocated = {kv.key for kv in response.kvs if _text(kv).startswith("127.")}
-    puts = []
-    for service in services:
-        if address_key(service) in allocated:  # allocated by another agent
-            continue
-        address = free_address(str(service), taken)
-        taken.add(address)
-        puts.append(Put(address_key(service), address))
-    if not puts:
-        return
-    nothing_new = ModRevision(ADDRESSES_PREFIX, prefix=True) < response.header.revision + 1
-    await client.txn().when(nothing_new).then(*puts).commit()
-
-
-def _text(kv: KeyValue) -> str:
-    return kv.value.decode("ascii", "replace")
+async def _allocate_directly(
+    client: AsyncClient, services: list[ServiceName]
+) -> dict[ServiceName, str]:
+    """Allocates addresses through a member of version 1.1.0, which lacks the RPC for that."""
+    while True:
+        response = await client.get_prefix(ADDRESSES_PREFIX)
+        stored = {kv.key: kv.value for kv in response.kvs}
+        new = new_addresses(stored, services)
+        if not new:
+            return {each: stored_address(stored[address_key(each)]) for each in services}
+        puts = (Put(address_key(service), address) for service, address in new.items())
+        nothing_new = ModRevision(ADDRESSES_PREFIX, prefix=True) < response.header.revision + 1
+        await client.txn().when(nothing_new).then(*puts).commit()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from kvstore.agent.registration import PERMANENT_ERRORS
@@ -170,7 +171,7 @@ class Hosts:
                 # the namespace.
                 is_same_namespace = host.service and host.service.namespace == self._scope.namespace
                 level = logging.WARNING if is_same_namespace else logging.DEBUG
-                _LOG.log(level, "cannot look up upstream %s: %s", host, error.message)
+                _LOG.log(level, "cannot look up upstream %s: %s", host, error.explanation)
                 state.is_resolved = True
             state.refresh_at = self._clock() + LOOKUP_TIMEOUT_S
         finally:
@@ -206,7 +207,7 @@ def _outbound(host: Host, state: _HostState) -> Iterable[Outbound]:
 # Tracks the hosts that ServiceEntry and Service resources add to the registry's.
 
 
-_KINDS: Final = ("serviceentry", "service")
+_KINDS: Final = ("serviceentry", "service", "referencegrant")
 
 
 class ServiceEntryHosts:
@@ -240,13 +241,13 @@ class ServiceEntryHosts:
                 resource for kind in _KINDS for resource in await self._list_resources(kind)
             ]
             await load("kvstore.extensions.mesh.manifests.parser")
+            await load("kvstore.extensions.mesh.policy.ownership")
             self._ports = {
                 name: {each.name or str(each.number): each.number for each in ports}
-                for resource in reversed(resources)
-                for name, ports in self._read(resource)
+                for name, ports in self._read(reversed(resources))
             }
         except KvError as error:
-            _LOG.debug("cannot list ServiceEntry and Service resources: %s", error.message)
+            _LOG.debug("cannot list ServiceEntry and Service resources: %s", error.explanation)
         finally:
             self._is_loaded = True
             self._refresh_at = self._clock() + REFRESH_S
@@ -261,19 +262,26 @@ class ServiceEntryHosts:
             if error.code not in PERMANENT_ERRORS:
                 raise
             if not self._is_loaded:
-                _LOG.info("cannot resolve the hosts of %s resources: %s", kind, error.message)
+                _LOG.info("cannot resolve the hosts of %s resources: %s", kind, error.explanation)
             return []
         return list(response.documents)
 
-    def _read(self, resource: Any) -> Iterator[tuple[str, tuple[ServicePort, ...]]]:
+    def _read(self, messages: Iterable[Any]) -> Iterator[tuple[str, tuple[ServicePort, ...]]]:
+        """Yields the hosts that apply to this namespace, with their ports."""
         from kvstore.extensions.mesh.manifests.parser import decode
+        from kvstore.extensions.mesh.policy.ownership import Ownership
 
-        name = ResourceName(resource.name.namespace, resource.name.name)
-        try:
-            spec = decode(resource_key(resource.name.kind, name), resource.value).spec
-        except ValidationError:
-            return  # members report invalid resources
-        if isinstance(spec, KubernetesService):
-            yield spec.host.name, spec.ports
-        elif isinstance(spec, ServiceEntry) and is_visible(spec.export_to, self._namespace):
-            yield from ((host.name, spec.ports) for host in spec.hosts)
+        resources = []
+        for each in messages:
+            key = resource_key(each.name.kind, ResourceName(each.name.namespace, each.name.name))
+            with suppress(ValidationError):  # members report invalid resources
+                resources.append(decode(key, each.value))
+        ownership = Ownership(resources)
+        for resource in resources:
+            spec = resource.spec
+            if isinstance(spec, KubernetesService):
+                yield spec.host.name, spec.ports
+            elif isinstance(spec, ServiceEntry) and is_visible(spec.export_to, self._namespace):
+                for host in spec.hosts:
+                    if ownership.origin_of(resource, host, self._namespace) is not None:
+                        yield host.name, spec.ports

@@ -101,7 +101,7 @@ _TCP_PORTS = "20000-20999"
     show_default=True,
     help="Whether to deny or allow requests when no member is available to verify their API key.",
 )
-@namespace_option(help_text="Namespace to register the gateway in.")
+@namespace_option(help_text="Namespace to register the gateway in, whose Gateways it serves.")
 @click.option(
     "--id", default="", help="Instance ID.  [default: derived from the host name and port]"
 )

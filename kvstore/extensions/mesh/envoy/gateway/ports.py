@@ -8,6 +8,7 @@ the TLS ones. Any other port is bound on the first `--listen` host.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -18,9 +19,10 @@ from kvstore.extensions.mesh.envoy.node_metadata import (
     ListenAddress,
     XdsClient,
 )
+from kvstore.extensions.mesh.policy.gateway_selection import is_service_port
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.precedence import selected
-from kvstore.extensions.mesh.resources.common_types import Protocol
+from kvstore.extensions.mesh.resources.common_types import Protocol, is_visible
 from kvstore.extensions.mesh.resources.gateway import Gateway, Server, ServerTlsMode
 from kvstore.extensions.mesh.resources.model import MeshResource, group_by_key
 
@@ -109,11 +111,23 @@ def gateway_ports_of(policies: Policies, client: XdsClient) -> dict[str, Gateway
         for gateway_port in found.values() if f"{EDGE}|{number}" not in found else ():
             if gateway_port.own and gateway_port.own.is_secure is is_secure:
                 gateway_port.well_known = number
-    for gateway in selected(policies, dict(client.labels)):
+    # The port of another namespace's service yields to every other use of its number.
+    gateways = sorted(selected(policies, client.caller), key=lambda it: _is_guest(it, client))
+    for gateway in gateways:
         for server in gateway.spec.servers:
+            if _is_guest(gateway, client) and _is_taken(server.port, found.values()):
+                continue
             for gateway_port in _ports_for(server, settings, found):
                 gateway_port.servers.append(BoundServer(gateway, server))
     return found
+
+
+def _is_guest(gateway: MeshResource[Gateway], client: XdsClient) -> bool:
+    return is_service_port(gateway) and not is_visible(gateway.spec.namespaces, client.namespace)
+
+
+def _is_taken(number: int, ports: Iterable[GatewayPort]) -> bool:
+    return any(number in (each.port, each.well_known) and not each.is_udp for each in ports)
 
 
 def _ports_for(

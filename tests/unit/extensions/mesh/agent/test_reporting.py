@@ -14,10 +14,11 @@ from kvstore.client import users as accounts
 from kvstore.client.aio import AsyncClient
 from kvstore.extensions.mesh.agent.envoy.reporting import run_reporter
 from kvstore.extensions.mesh.traffic_stats import (
-    REPORTS_PREFIX,
-    WATCHERS_PREFIX,
+    SHARED_CHANNEL,
     Callee,
+    Channel,
     RequestStats,
+    channel_of,
     read_report,
 )
 from tests.support.in_process.member_thread import member_thread
@@ -40,20 +41,20 @@ class Busy:
         return {PAYMENT: RequestStats({"2xx": self.count})}
 
 
-async def run_viewers(address: str) -> None:
+async def run_viewers(address: str, channel: Channel, name: bytes) -> None:
     """Runs two viewers in sequence."""
     busy = Busy()
     async with AsyncClient(address, user="agent", password="agent") as client:
         reporter = asyncio.create_task(run_reporter(client, busy, ORDER))  # type: ignore[arg-type]
         for _ in range(2):
-            async with client.watch(REPORTS_PREFIX, prefix=True) as changes:
+            async with client.watch(channel.reports, prefix=True) as changes:
                 async with client.lease(10) as lease:
                     assert not reporter.done()
-                    await client.put(WATCHERS_PREFIX + b"me", b"", lease=lease.id)
+                    await client.put(channel.viewers + b"me", b"", lease=lease.id)
                     report = (await anext(changes)).events[0].kv
-                assert report.key == REPORTS_PREFIX + b"default/order/order-1"
+                assert report.key == channel.reports + name
                 assert read_report(report.value).calls[PAYMENT].count == 10
-            assert not (await client.get_prefix(REPORTS_PREFIX)).kvs
+            assert not (await client.get_prefix(channel.reports)).kvs
         reporter.cancel()
         await asyncio.gather(reporter, return_exceptions=True)
 
@@ -86,8 +87,10 @@ def test_agents_report_only_while_a_viewer_is_connected(
             both = {"read": True, "write": True, "prefix": True}
             client.call(accounts.role_grant_permission("agent", "/kvstore/figures/", **both))
             client.call(accounts.auth_enable())
-        asyncio.run(run_viewers(member.address))
+        asyncio.run(run_viewers(member.address, channel_of("default"), b"order/order-1"))
+        # A viewer of version 1.1.0 uses the shared channel.
+        asyncio.run(run_viewers(member.address, SHARED_CHANNEL, b"default/order/order-1"))
         assert not agent_logs(caplog)
         asyncio.run(run_denied(member.address))
     (message,) = agent_logs(caplog)
-    assert "grant read and write access to /kvstore/figures/" in message
+    assert "kvstore role grant-namespace other read default" in message

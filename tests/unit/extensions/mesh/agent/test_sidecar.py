@@ -39,10 +39,11 @@ from kvstore.extensions.mesh.agent.sidecar.bootstrap import (
     bootstrap,
 )
 from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress, variables
-from kvstore.extensions.mesh.agent.sidecar.outbound import free_address, offset_port, own_addresses
+from kvstore.extensions.mesh.agent.sidecar.outbound import offset_port, own_addresses
 from kvstore.extensions.mesh.agent.sidecar.sidecar import Sidecar
 from kvstore.extensions.mesh.agent.sidecar.sockets import listening_at
 from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream, check_mesh, parse_upstreams
+from kvstore.extensions.mesh.sidecar_addresses import free_address
 from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.names import ServiceName
 from tests.support.certificates import CertificateAuthority

@@ -29,7 +29,7 @@ from kvstore.model.instances import Instance
 from tests.support.mesh import gateway_api
 from tests.support.mesh.gateways import gateway_metadata
 from tests.support.mesh.samples import services
-from tests.unit.extensions.mesh.builders import document
+from tests.unit.extensions.mesh.builders import document, grant
 
 NODE = gateway_metadata("0.0.0.0:8080", publish=[])
 GATEWAY = replace(client_of_node("edge/gateway/1", {"kvstore": NODE}), secrets="credentials")
@@ -62,9 +62,13 @@ ROUTES = {
 
 
 def routed(namespace: str, server: str, routes: str) -> list[AnyResource]:
-    servers = f"servers: [{{hosts: ['*'], port: {{number: 9000, name: a, {server}}}]"
+    servers = f"servers: [{{hosts: ['*/*'], port: {{number: 9000, name: a, {server}}}]"
     routing = f"hosts: [a.b.c]\ngateways: [edge/web]\n{routes}"
-    return [document("gw", servers, "web", "edge"), document("vs", routing, namespace=namespace)]
+    return [
+        document("gw", servers, "web", "edge"),
+        document("vs", routing, namespace=namespace),
+        *(grant("shop", "vs", each, "vault") for each in ("blog", "wiki")),
+    ]
 
 
 def presents_certificate(*resources: AnyResource) -> list[bool]:

@@ -211,7 +211,7 @@ servers:
 """,
     ).spec
     (server,) = found.servers
-    assert server.hosts == (("shop.example.com", "shop"), ("*", "*"))
+    assert server.hosts == (("shop.example.com", ("shop",)), ("*", ()))
     assert server.tls.credential_names == ("shop-cert",)
     service = document(
         "svc", "selector: {app: pay}\nports: [{port: 80, targetPort: http, name: grpc-a}]", "pay"

@@ -8,7 +8,7 @@ import yaml
 from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policy.gateway_selection import DEDICATED_LABEL, why_unserved
-from kvstore.extensions.mesh.policy.policies import Policies
+from kvstore.extensions.mesh.policy.policies import Caller, Policies
 from kvstore.extensions.mesh.policy.precedence import authorization_policies_of, selected
 from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS
 from tests.support.mesh.gateway_api import document, gateway, listener
@@ -60,7 +60,7 @@ def dedicated(name: str) -> dict[str, str]:
 def test_listeners_of_a_process(
     policies: Policies, labels: dict[str, str], served: set[str]
 ) -> None:
-    assert {each.name.name for each in selected(policies, labels)} == served
+    assert {each.name.name for each in selected(policies, Caller("shop", labels))} == served
 
 
 def test_a_policy_of_another_gateway_on_the_same_port_allows_nothing(policies: Policies) -> None:
@@ -69,7 +69,7 @@ def test_a_policy_of_another_gateway_on_the_same_port_allows_nothing(policies: P
 
 
 def test_lint_reports_a_gateway_that_no_process_serves(policies: Policies) -> None:
-    running = [dedicated("shop/public")]
+    running = [Caller("shop", dedicated("shop/public"))]
     reasons = {each.name.name: why_unserved(each, running) for each in policies.gateways}
     assert reasons["public/http"] == ""
     assert "serve only other Gateways (--gateway)" in reasons["internal/http"]

@@ -19,7 +19,7 @@ from kvstore.extensions.mesh.policy.precedence import (
 )
 from kvstore.extensions.mesh.resources.access import MutualTls
 from kvstore.model.names import ServiceName
-from tests.unit.extensions.mesh.builders import document, route
+from tests.unit.extensions.mesh.builders import document, grant, route
 
 PAYMENT = host_of_service(ServiceName("shop", "payment"))
 ORDER = Caller("shop", {"app": "order"})
@@ -248,7 +248,7 @@ def test_service_entry_makes_a_two_label_host_external() -> None:
     )
     rule = document("dr", "host: httpbin.org\nsubsets: [{name: v1}]", "r", "ext", created=3)
     assert routes.spec.hosts[0].service == ("org", "httpbin")
-    policies = Policies([entry, routes, rule])
+    policies = Policies([entry, routes, rule, grant("shop", "se", "ext")])
     host = parse_host("httpbin.org", Scope(foreign=frozenset({"httpbin.org"})))
     assert host == Host("httpbin.org")
     found = virtual_service_of(policies, host, ORDER).resource

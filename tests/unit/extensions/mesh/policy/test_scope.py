@@ -87,7 +87,7 @@ def test_issuers_apply_only_to_the_targeted_gateway(
             ),
         ]
     )
-    rules = jwt_rules_of(policies, "edge", GATEWAY_LABELS, (port,))
+    rules = jwt_rules_of(policies, "shop", GATEWAY_LABELS, (port,))
     own = next((own for pattern, own in rules.by_host if matches(pattern, host)), [])
     assert [each.issuer for each in (*rules.common, *own)] == issuers
 
@@ -105,10 +105,11 @@ def test_an_allow_does_not_open_the_more_exact_host_of_another_gateway(wider: st
 
     def is_allowed(host: str, path: str) -> bool:
         seen = Attributes(frozenset((80,)), path=path, headers={":authority": host})
-        found = authorization_policies_of(policies, "edge", GATEWAY_LABELS)
+        found = authorization_policies_of(policies, "shop", GATEWAY_LABELS)
         assert {each.spec.action for each in found} == {Action.ALLOW}
         return any(evaluate(each, rule, seen) for each in found for rule in each.spec.rules)
 
+    assert not authorization_policies_of(policies, "edge", GATEWAY_LABELS)
     assert is_allowed("www.example.com", "/admin")
     assert is_allowed("api.example.com", "/public")
     assert not is_allowed("api.example.com", "/admin")

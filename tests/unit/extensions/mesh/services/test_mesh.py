@@ -244,14 +244,16 @@ def test_apply_requires_write_permission_on_the_keys(member: MemberThread) -> No
             mesh.apply({"a.yaml": routes(timeout="1s") + "---\n" + mode("mine")}),
             mesh.apply({"a.yaml": mode("mine")}, dry_run=True),
             mesh.delete([mesh.Name("pa", "strict", "istio-system")]),
-            mesh.documents(),
-            mesh.documents("pa"),
-            mesh.lint(),
+            mesh.documents(namespace="istio-system"),
+            mesh.documents("pa", namespace="shop"),
+            mesh.lint(namespace="istio-system"),
             mesh.explain("order"),
         ):
             with pytest.raises(KvError, match="permission denied"):
                 shop.call(refused)
         assert len(shop.call(mesh.documents("vs", namespace="shop")).documents) == 1
+        assert len(shop.call(mesh.documents()).documents) == 1
+        assert shop.call(mesh.lint()).documents == 1
         assert shop.call(mesh.lint({"a.yaml": routes()})).unread == 1
         # Explain omits resources that the user may not read, and reports how many.
         assert "strict" not in str(shop.call(mesh.explain("payment")))
