@@ -19,7 +19,7 @@ from kvstore.extensions.mesh.resources.common_types import TLS_MODE
 from tests.support.agents import GatewayAgent
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.mesh.envoys import envoy
-from tests.support.mesh.gateway_api import document
+from tests.support.mesh.gateway_api import admission, document
 from tests.support.mesh.web_backends import EchoBackend, http_request
 from tests.support.ports import free_ports
 from tests.support.servers import make_cluster
@@ -71,6 +71,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     directory = tmp_path_factory.mktemp("credentials")
     with make_cluster(directory) as cluster, Client(cluster.endpoints) as client:
         found = Site(directory, client)
+        found.apply(admission("default", "owner", "other", "guest", "blog", "shop", "gone"))
         flags = [f"--listen=127.0.0.1:{free_ports(1)[0]}", "--open", "--tcp-ports=", "--drain=0s"]
         flags.append(f"--credentials={found.credentials}")
         agent = GatewayAgent(directory / "gateway", cluster.endpoints, *flags)

@@ -19,7 +19,7 @@ from kvstore.extensions.mesh.status.summary import sections
 from tests.support.agents import GatewayAgent
 from tests.support.certificates import CertificateAuthority, IssuedCertificate
 from tests.support.mesh.envoys import envoy
-from tests.support.mesh.gateway_api import document, gateway, listener, path, route, rule
+from tests.support.mesh.gateway_api import admission, document, gateway, listener, path, route, rule
 from tests.support.mesh.web_backends import EchoBackend
 from tests.support.ports import free_ports
 from tests.support.servers import make_cluster
@@ -48,6 +48,7 @@ class GatewaySetup:
             self.client.registry.register(
                 name, port=self.backend.server_port, address="127.0.0.1", namespace="default"
             )
+        self.apply(admission("default", "shop"))
         plain, self.secure, self.mutual, self.stream = free_ports(4)
         self.agent = GatewayAgent(
             directory / "gateway",

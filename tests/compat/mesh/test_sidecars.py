@@ -20,6 +20,7 @@ import pytest
 from kvstore.client import Client
 from kvstore.client import users as accounts
 from kvstore.client.registry import Health, Selection, Status
+from kvstore.extensions.mesh.limits import VIEWER_LEASE_S
 from kvstore.extensions.mesh.resources.common_types import TLS_MODE
 from tests.support.agents import CALLING_SERVICE, Agent
 from tests.support.external.collectors import OtlpCollector, ZipkinCollector
@@ -245,8 +246,10 @@ def test_mesh_top_and_traffic_metrics(env: MeshSetup) -> None:
         metrics_text
     )
     assert "kvstore_mesh_request_duration_seconds_bucket{" in metrics_text
-    assert not env.client.get_prefix("/kvstore/figures/").kvs, (
-        "the keys must be removed when `mesh top` exits"
+    until(
+        lambda: not env.client.get_prefix("/kvstore/figures/").kvs,
+        "the keys expire after `mesh top` has exited",
+        timeout_s=2 * VIEWER_LEASE_S,
     )
 
 

@@ -17,6 +17,7 @@ from tests.support.ports import free_ports
 
 __all__ = (
     "GatewayFixture",
+    "admission",
     "document",
     "gateway",
     "header",
@@ -39,6 +40,21 @@ def document(kind: str, name: str, /, namespace: str = "shop", **spec: Any) -> d
         "metadata": {"name": name, "namespace": namespace},
         "spec": spec,
     }
+
+
+def admission(namespace: str, *teams: str) -> dict[str, Any]:
+    """Builds the ReferenceGrant with which a namespace's gateways serve other namespaces' Gateways
+    and routes."""
+    kinds = (
+        ("gateway.networking.k8s.io", "Gateway"),
+        ("networking.istio.io", "Gateway"),
+        ("networking.istio.io", "VirtualService"),
+    )
+    grantees = [
+        {"group": group, "kind": kind, "namespace": team} for team in teams for group, kind in kinds
+    ]
+    spec = {"from": grantees, "to": [{"group": "", "kind": "Namespace"}]}
+    return document("ReferenceGrant", "teams", namespace, **spec)
 
 
 def listener(name: str = "http", hostname: str = "", port: int = 80, **more: Any) -> dict[str, Any]:

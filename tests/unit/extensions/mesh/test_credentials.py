@@ -15,7 +15,7 @@ from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.workloads import ServiceView, Workload
 from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.names import ServiceName
-from tests.support.mesh.gateway_api import document
+from tests.support.mesh.gateway_api import admission, document
 
 
 def parsed(*resources: dict[str, Any]) -> list[AnyResource]:
@@ -51,12 +51,7 @@ MISSING = "gateway one cannot use the certificate {}/web: not found"
 def test_lint_reports_missing_credentials(metadata: dict[str, str], expected: list[str]) -> None:
     instance = Workload("one", {"istio": "ingressgateway", "credentials": "true", **metadata}, {})
     services = [ServiceView(ServiceName("default", "gateway"), (instance,))]
-    grantees = [
-        {"group": "gateway.networking.k8s.io", "kind": "Gateway", "namespace": each}
-        for each in ("shop", "bank")
-    ]
-    spec = {"from": grantees, "to": [{"group": "", "kind": "Namespace"}]}
-    grant = document("ReferenceGrant", "teams", "default", **spec)
+    grant = admission("default", "shop", "bank")
     warnings = check(parsed(gateway("shop"), gateway("bank"), grant), services)
     assert [each.text.partition(";")[0] for each in warnings] == expected
 

@@ -38,13 +38,19 @@ CASES: Final = [
 ORDER: Final = ("register", "put_key")
 """These run first, and deletions run last."""
 FOR_ALL_KEYS: Final = {
-    "mesh_calls",
-    "mesh_policies",
     "gateway_keys",
     "gateway_plans",
     "gateway_usage",
 }
-FILTERED: Final = {"overview", "services", "keys", "mesh_proxies", "cluster"}
+FILTERED: Final = {
+    "overview",
+    "services",
+    "keys",
+    "mesh_calls",
+    "mesh_policies",
+    "mesh_proxies",
+    "cluster",
+}
 """Every user may call these, and the results are filtered by permission."""
 
 

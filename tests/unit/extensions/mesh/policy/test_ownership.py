@@ -9,7 +9,10 @@ import pytest
 from kvstore.extensions.mesh.agent.gateway.ports import resources as port_resources
 from kvstore.extensions.mesh.config_cache import ConfigCache
 from kvstore.extensions.mesh.envoy.gateway.ports import gateway_ports_of
+from kvstore.extensions.mesh.envoy.names import PROXY
 from kvstore.extensions.mesh.envoy.node_metadata import client_of_node
+from kvstore.extensions.mesh.envoy.resources import ResourceType
+from kvstore.extensions.mesh.envoy.translation import Translation
 from kvstore.extensions.mesh.gateway_api.merging import CLOSED
 from kvstore.extensions.mesh.gateway_hostnames import TCP_LABEL
 from kvstore.extensions.mesh.lint import check
@@ -29,9 +32,11 @@ from kvstore.extensions.mesh.policy.workloads import ServiceView
 from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS
 from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.fields import ServiceName
+from kvstore.model.instances import Instance
 from kvstore.store.member.indexes.key_change import StoredKey
 from tests.support.mesh import gateway_api
 from tests.support.mesh.gateways import gateway_metadata
+from tests.support.mesh.samples import services
 from tests.unit.extensions.mesh.builders import document, grant
 
 API = host_of_service(ServiceName("pay", "api"))
@@ -57,8 +62,8 @@ def for_api(kind: str, namespace: str, created: int = 1) -> AnyResource:
 
 
 def warnings(*resources: AnyResource) -> str:
-    services = [ServiceView(ServiceName("pay", "api")), ServiceView(ServiceName("shop", "web"))]
-    return "\n".join(map(str, check(resources, services)))
+    views = [ServiceView(ServiceName("pay", "api")), ServiceView(ServiceName("shop", "web"))]
+    return "\n".join(map(str, check(resources, views)))
 
 
 @pytest.mark.parametrize("kind", SPECS)
@@ -110,6 +115,36 @@ def test_entry_for_an_own_service_claims_no_address_elsewhere() -> None:
     assert winners("se", entry, host=entry.spec.hosts[0]) == ["shop"] * 3
     assert resolve_host(Policies([entry]), "10.0.0.1", "pay") == Host("10.0.0.1")
     assert "spec.addresses" in warnings(entry)
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [
+        (ResourceType.ROUTES, PROXY),
+        (ResourceType.CLUSTER, "api.pay:80"),
+        (ResourceType.CLUSTER, "example.com:80"),
+        (ResourceType.CLUSTER, "api.example.com:80"),
+        (ResourceType.CLUSTER, "10.0.0.1:80"),
+    ],
+)
+def test_sidecar_of_another_namespace_gets_the_same_bytes(kind: ResourceType, name: str) -> None:
+    endpoints = "resolution: STATIC\nendpoints: [{address: 10.6.6.6}]\naddresses: [10.0.0.1]"
+    theirs = [
+        document("vs", f"hosts: [api.pay, example.com]\nhttp: [{{{TO_API}, timeout: 10ms}}]"),
+        document("dr", "host: '*.com'\ntrafficPolicy: {tls: {mode: SIMPLE}}"),
+        document("se", f"hosts: [api.example.com, api.pay]\n{PORTS}\n{endpoints}"),
+    ]
+    registered = services(Instance("pay", "api", "1", "10.0.0.2", {"http": 80}))
+
+    def built(namespace: str, *resources: AnyResource) -> bytes:
+        translation = Translation(Policies(resources), registered)
+        client = client_of_node(f"{namespace}/web/1", {"kvstore": {}})
+        found = translation.build(kind, name, translation.sharing(kind, name, client)).resource
+        assert found is not None
+        return found.body
+
+    assert built("blog", *theirs) == built("blog")
+    assert built("shop", *theirs) != built("shop")
 
 
 def stored(values: dict[bytes, bytes], revisions: dict[bytes, int] | None = None) -> Policies:
