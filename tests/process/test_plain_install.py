@@ -145,12 +145,21 @@ role grant-permission a read a
 role get a
 role list
 role revoke-permission a a
+role grant-namespace a read a
+role revoke-namespace a a
+role grant-service a a
+role revoke-service a a
+quota set -n a --keys=1
+quota list
+usage
+quota remove -n a
 user add al:secret
 user passwd al -> empty password
 user grant-role al a
 user get al
 user list
 user token create al
+user token rotate al
 user token list
 user token revoke al
 user revoke-role al a

@@ -64,12 +64,6 @@ STATS_IDLE_S: Final = 600.0
 """How long sampling continues after the statistics were last requested."""
 STATS_TIMEOUT_S: Final = 1.0
 """Timeout for fetching another member's statistics."""
-TRAFFIC_S: Final = 1.0
-"""Minimum interval between reads of the agents' traffic reports."""
-VIEWER_LEASE_S: Final = 10
-"""How long agents keep reporting traffic after it was last requested."""
-VIEWER_WRITE_TIMEOUT_S: Final = 2.0
-"""Timeout for writing the key that enables traffic reports."""
 LISTENER_KEYS_MAX: Final = 64
 """Maximum queued key events per listener. A slower listener catches up from the store's history."""
 KEY_EVENT_CACHE_SIZE: Final = 64

@@ -23,8 +23,6 @@ WITHOUT_OPTION = {
     "mesh ca show",
 }
 """The commands that manage namespaces, or whose effect spans several."""
-LACKS_OPTION = {"mesh top"}
-"""The commands that need the option, and do not have it yet."""
 
 
 def commands(group: click.Group, path: str = "") -> Iterator[tuple[str, click.Command]]:
@@ -48,7 +46,7 @@ def test_every_command_with_a_namespace_has_the_option(monkeypatch: pytest.Monke
     monkeypatch.setenv("KVSTORE_NAMESPACE", "from-variable")
     found = {path: each for path, each in commands(cli) if has_namespace(path, each)}
     assert found.keys() > WITHOUT_OPTION
-    for path in found.keys() - WITHOUT_OPTION - LACKS_OPTION:
+    for path in found.keys() - WITHOUT_OPTION:
         for words, expected in (([], "from-variable"), (["-n", "from-flag"], "from-flag")):
             context = found[path].make_context(path, words, resilient_parsing=True)
             assert context.params.get("namespace") == expected, path

@@ -15,7 +15,7 @@ from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.workloads import ServiceView, Workload
 from kvstore.extensions.mesh.resources.model import AnyResource
 from kvstore.model.names import ServiceName
-from tests.support.mesh.gateway_api import document
+from tests.support.mesh.gateway_api import admission, document
 
 
 def parsed(*resources: dict[str, Any]) -> list[AnyResource]:
@@ -51,7 +51,8 @@ MISSING = "gateway one cannot use the certificate {}/web: not found"
 def test_lint_reports_missing_credentials(metadata: dict[str, str], expected: list[str]) -> None:
     instance = Workload("one", {"istio": "ingressgateway", "credentials": "true", **metadata}, {})
     services = [ServiceView(ServiceName("default", "gateway"), (instance,))]
-    warnings = check(parsed(gateway("shop"), gateway("bank")), services)
+    grant = admission("default", "shop", "bank")
+    warnings = check(parsed(gateway("shop"), gateway("bank"), grant), services)
     assert [each.text.partition(";")[0] for each in warnings] == expected
 
 

@@ -89,7 +89,8 @@ def bootstrap(
 
     if not service and namespace != DEFAULT_NAMESPACE:
         raise bad_args(
-            "--namespace requires --service: anonymous clients belong to the default namespace"
+            f"the namespace {namespace!r} requires --service, because anonymous clients belong to "
+            "the default namespace; add --service, or use `-n default`"
         )
     node_metadata: dict[str, Any] = {
         "version": of_version,
