@@ -84,6 +84,7 @@ nav:
       - Secure a cluster:
           - how-to/tls.md
           - how-to/authentication.md
+          - how-to/add-a-team.md
           - how-to/secrets.md
           - how-to/audit-log.md
       - Service discovery:
@@ -150,6 +151,7 @@ nav:
           - reference/compatibility.md
           - reference/performance.md
           - reference/limits.md
+          - reference/quotas.md
           - reference/capacity.md
   - Internals:
       - internals/architecture.md
