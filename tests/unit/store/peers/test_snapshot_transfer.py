@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.store.peers import server, snapshot_transfer, wire
+from kvstore.store.peers.address import PeerRejectedError
 from kvstore.store.peers.wire import FrameKind
 from kvstore.store.statemachine import MemberRecord
 from kvstore.store.storage.disk import OsDisk
@@ -420,6 +421,23 @@ async def test_member_of_version_1_1_is_sent_chunks(
         assert await one.peers.send_snapshot(2, announcement(), content) is True
         assert [each for each in purposes if each in wire.TRANSFERS] == [4, 2]
         assert two.snapshots[0][1].read_bytes() == path.read_bytes()
+
+
+@pytest.mark.patches
+@on_loop
+async def test_other_rejections_do_not_fall_back_to_chunks(tmp_path, monkeypatch):
+    async with PeerGroup(tmp_path, 1, 2) as (one, two):
+        purposes = []
+
+        def rejection_reason(hello):
+            purposes.append(hello.purpose)
+            return "the member is stopping" if hello.purpose == wire.Purpose.SNAPSHOT else ""
+
+        monkeypatch.setattr(two.peers, "rejection_reason", rejection_reason)
+        content = FileContent(snapshot_file(tmp_path / "out", 1024))
+        with pytest.raises(PeerRejectedError, match="is stopping"):
+            await one.peers.send_snapshot(2, announcement(), content)
+        assert [each for each in purposes if each in wire.TRANSFERS] == [wire.Purpose.SNAPSHOT]
 
 
 @on_loop

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import mmap
+import os
 import random
 import struct
 import tracemalloc
@@ -15,6 +16,7 @@ import pytest
 
 from kvstore.store.storage.errors import StoreCorruptError
 from kvstore.store.storage.lmdb.store import LmdbStore
+from kvstore.store.storage.limits import MAP_BYTES_MIN
 from kvstore.store.storage.store import TableSpec
 
 TABLES = (TableSpec("plain"),)
@@ -39,6 +41,14 @@ def scanned(path: Path) -> list[tuple[bytes, bytes]]:
         records = [record for batch in batches for record in zip(*batch, strict=True)]
     assert sizes == [len(value) for _, value in records]
     return records
+
+
+def test_reader_of_a_large_file_maps_more_than_the_file(path):
+    """The writer may grow the file during a backup. This one is sparse."""
+    os.truncate(path, 2 * MAP_BYTES_MIN)
+    with closing(LmdbStore(path, TABLES, read_only=True)) as store:
+        assert store._env.info()["map_size"] > path.stat().st_size
+    assert scanned(path) == RECORDS
 
 
 def flip_value(page: memoryview) -> None:
