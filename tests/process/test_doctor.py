@@ -9,6 +9,7 @@ import gzip
 import json
 import os
 import random
+import shlex
 import shutil
 import signal
 import sys
@@ -23,7 +24,8 @@ import pytest
 from click.testing import CliRunner
 
 from kvstore.cli.main import cli
-from kvstore.client import AsyncClient, Client, KvError, NoSpaceError
+from kvstore.client import AsyncClient, Client, KvError, NoSpaceError, quotas, users
+from tests.support import commits
 from tests.support.certificates import CertificateAuthority
 from tests.support.faults.cluster import documented_disks, fill_disk, mounted
 from tests.support.faults.proxy import Cut, PeerProxy, Rules
@@ -91,6 +93,7 @@ def test_secured_member_and_bundle_without_secrets(tmp_path: Path) -> None:
             ["role", "grant-permission", "hot", "write", "/hot/key"],
             ["role", "grant-permission", "hot", "read", "/app/", "--prefix"],
             ["user", "grant-role", "CANARY-writer", "hot"],
+            ["quota", "set", "--prefix=/app/CANARY-key/", "--keys=1"],
             ["auth", "enable"],
         ):
             assert CliRunner().invoke(cli, [*command, ca, f"--endpoints={url}"]).exit_code == 0
@@ -109,6 +112,7 @@ def test_secured_member_and_bundle_without_secrets(tmp_path: Path) -> None:
         hot = "/hot/: 1.0 kB in 1 key, and 152 kB of history; writable by CANARY-writer\n"
         assert hot in result.stdout
         assert "/deleted/: 0 B in 0 keys, and 5.0 kB of history\n" in result.stdout
+        assert "prefix '/app/CANARY-key/': uses 100% of its limit on keys (1)\n" in result.stdout
         assert "no scheduled backups" in result.stdout
         assert "not checked" not in result.stdout
         assert "\x1b" not in result.stdout
@@ -131,7 +135,75 @@ def test_secured_member_and_bundle_without_secrets(tmp_path: Path) -> None:
             assert report["members"][0]["flags"] is None
             assert "root role" in found(report, "ports", "unknown")
             assert report["checks"]["prefixes"]["status"] == "unknown"
+            assert "root role" in found(report, "usage", "unknown")
             assert report["checks"]["certificates"]["status"] == "critical"
+
+
+def test_leaked_leases_are_found_with_a_member_down_and_revoked(tmp_path: Path) -> None:
+    async def leak(endpoint: str) -> None:
+        async with AsyncClient(endpoint, timeout=within_s(30)) as client:
+            for _ in range(10):
+                await asyncio.gather(*(client.lease_grant(3_600) for _ in range(100)))
+
+    with make_cluster(tmp_path, size=3) as cluster:
+        first, second, third = cluster.servers
+        asyncio.run(leak(first.endpoint))
+        third.stop()
+        until(lambda: first.healthy() and second.healthy())
+        report = examine(first.endpoint)
+        assert "without a user: 1,000 leases have no keys" in found(report, "usage", "warning")
+        assert "requests of n3 are missing" in found(report, "usage", "unknown")
+        (remedy,) = (it["remedy"] for it in report["checks"]["usage"]["findings"] if it["remedy"])
+        third.start()
+        revoke = shlex.split(remedy.split("`")[3])[1:]
+        result = CliRunner().invoke(cli, [*revoke, f"--endpoints={first.endpoint}"])
+        assert result.stdout == "revoked 1000 leases\n", result.output
+        assert not found(examine(first.endpoint), "usage", "warning")
+
+
+def test_only_current_rejections_by_a_rate_limit_are_reported(tmp_path: Path) -> None:
+    with make_cluster(tmp_path) as cluster:
+        with Client(cluster.endpoints) as client:
+            tokens = {}
+            for name in ("root", "job"):
+                client.call(users.user_add(name, None))
+                client.call(users.user_grant_role(name, "root"))
+                tokens[name] = client.call(users.token_create(name))
+            client.call(quotas.set_quota(user="job", rate=0))
+            client.call(users.auth_enable())
+        stop, root = threading.Event(), f"--token={tokens['root']}"
+
+        def read() -> None:
+            with Client(cluster.endpoints, token=tokens["job"], timeout=0.3) as job:
+                while not stop.is_set():
+                    with contextlib.suppress(KvError):
+                        job.get("key")
+
+        reader = threading.Thread(target=read)
+        reader.start()
+        try:
+            report = examine(cluster.endpoints, root, "--sample=1500ms")
+        finally:
+            stop.set()
+            reader.join()
+        assert "user 'job': a rate limit rejected" in found(report, "usage", "warning")
+        assert "rejected" not in found(examine(cluster.endpoints, root), "usage", "warning")
+
+
+@pytest.mark.slow
+def test_usage_with_a_member_of_the_previous_release(tmp_path: Path) -> None:
+    sources = commits.require(commits.PREVIOUS_RELEASE, tmp_path / "old", to_run=False)
+    cluster = make_cluster(tmp_path, size=2)
+    old, new = cluster.servers
+    old.argv = (sys.executable, "-P", "-c", "from kvstore.cli.main import main; main()", "serve")
+    old.variables = {"PYTHONPATH": str(sources)}
+    with cluster:
+        assert "requests of n1 are missing" in found(examine(old.endpoint), "usage", "unknown")
+        new.stop()
+        new.argv, new.variables = old.argv, old.variables
+        new.start()
+        until(old.healthy)
+        assert "not supported" in found(examine(old.endpoint), "usage", "unknown")
 
 
 def test_no_member_responds() -> None:
@@ -453,7 +525,7 @@ def test_etcd(tmp_path: Path) -> None:
     ]
     for check in ("clocks", "quota", "fragmentation", "compaction"):
         assert report["checks"][check]["status"] == "ok"
-    for check in ("ports", "backups", "clients"):
+    for check in ("ports", "backups", "clients", "usage"):
         assert report["checks"][check]["status"] == "unknown"
 
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from kvstore.base.extension import contributed
 from kvstore.cli.go_format import size
-from kvstore.extensions.doctor import availability, exposure, storage
+from kvstore.extensions.doctor import availability, exposure, storage, usage
 from kvstore.extensions.doctor.findings import Check, Finding, Findings, not_checked
 from kvstore.extensions.doctor.observations import ClusterObservation
 
@@ -56,6 +56,7 @@ _PARTS: Final[Sequence[tuple[str, Check]]] = (
     ("links", Check(availability.links)),
     ("clocks", Check(availability.clocks)),
     ("quota", Check(storage.quota)),
+    ("usage", Check(usage.usage, cluster_wide=True)),
     ("fragmentation", Check(storage.fragmentation)),
     ("compaction", Check(storage.compaction)),
     ("certificates", Check(exposure.certificates)),

@@ -18,7 +18,7 @@ from kvstore.pb import rpc_pb2
 
 
 def collect(
-    session: Session, sample_s: float, scan_s: float, backup_s: float = 0.0
+    session: Session, sample_s: float, scan_s: float, backup_s: float = 0.0, *, usage: bool = True
 ) -> ClusterObservation:
     """Examines the cluster. A `scan_s` of 0 omits the prefixes, and a `backup_s` of 0 the backup.
 
@@ -58,6 +58,8 @@ def collect(
 
         probes = [each for each in probes if each.member.responds]
         jobs = [partial(each.sample, sample_s) for each in probes]
+        if usage:
+            jobs.append(partial(_sample_usage, cluster, probes, sample_s))
         _run([*jobs, *(each.read_through_quorum for each in probes)], limit_s + sample_s)
         if scan_s:
             _scan(cluster, probes, scan_s, limit_s)
@@ -150,6 +152,18 @@ def _unreached(entry: rpc_pb2.Member, probes: list[Probe]) -> MemberObservation:
     else:
         reason = f"{tried.endpoint}: {tried.errors.get('status', 'timed out')}"
     return MemberObservation("", tried.endpoint if tried else "", errors={"status": reason})
+
+
+def _sample_usage(cluster: ClusterObservation, probes: list[Probe], sample_s: float) -> None:
+    """Reads the usage from the first voter that reports it. A member of version 1.1 cannot."""
+    for probe in sorted(probes, key=lambda each: not each.member.is_leader):
+        member = probe.member
+        if "status" in member.errors or member.is_learner or not member.has_leader:
+            continue
+        cluster.usage_error = "timed out"
+        cluster.usage, cluster.usage_error = probe.sample_usage(sample_s)
+        if cluster.usage is not None:
+            return
 
 
 def _scan(cluster: ClusterObservation, probes: list[Probe], scan_s: float, limit_s: float) -> None:

@@ -85,7 +85,7 @@ def doctor(
         scan_s, backup_s = (
             0 if each in skipped else scan_timeout for each in ("prefixes", "backups")
         )
-        cluster = collect(session, sample, scan_s, backup_s)
+        cluster = collect(session, sample, scan_s, backup_s, usage="usage" not in skipped)
         if file is not None:
             file.write(as_bundle(cluster, skipped))
     results = run_checks(cluster, skipped)

@@ -5,9 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvstore.cli.divergence import AppliedState
+
+if TYPE_CHECKING:
+    from kvstore.client.quotas import Usage
 
 
 class MetricSamples:
@@ -144,6 +147,10 @@ class ClusterObservation:
     """The fields of the diagnostics RPC's `Space`."""
     prefixes_error: str = ""
     """Why `prefixes` is missing or covers only some keys."""
+    usage: list[Usage] | None = None
+    """Its `delayed` and `rejected` count only the requests during the sample."""
+    usage_error: str = ""
+    """Why the request for `usage` failed, if one was sent."""
 
     @property
     def responding(self) -> list[MemberObservation]:

@@ -21,6 +21,7 @@ from kvstore.client import (
     NotSupportedError,
     PermissionDeniedError,
     TlsError,
+    quotas,
 )
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.client.transport.endpoints import Endpoint
@@ -223,6 +224,19 @@ class Probe:
             for each in report.clients
         ]
 
+    def sample_usage(self, seconds: float) -> tuple[list[quotas.Usage] | None, str]:
+        """Returns the usage of the whole cluster after `seconds`, or why it is missing."""
+        call = quotas.usage(count_keys=False)._replace(
+            timeout_s=self._timeout_s, endpoint=self.member.endpoint
+        )
+        try:
+            before = {(each.kind, each.name): each for each in self._client.call(call)}
+            time.sleep(seconds)
+            rows = self._client.call(call)
+        except EtcdError as error:
+            return None, _reason(error)
+        return [_since(before.get((each.kind, each.name)), each) for each in rows], ""
+
     def read_backup(self, seconds: float) -> None:
         """Has the member read the latest backup. This host may lack its disk, bucket and key."""
         with self._source("backup"):
@@ -284,6 +298,16 @@ class Probe:
         return [
             PrefixSize(_text(prefix), keys, None) for prefix, keys, *_ in largest
         ], not page.more
+
+
+def _since(earlier: quotas.Usage | None, row: quotas.Usage) -> quotas.Usage:
+    """Returns `row` with the increase of its counters, if both are sums of the same members."""
+    if earlier is None or earlier.missing_members != row.missing_members:
+        earlier = row
+    return row._replace(
+        delayed=max(row.delayed - earlier.delayed, 0),
+        rejected=max(row.rejected - earlier.rejected, 0),
+    )
 
 
 def _text(prefix: bytes) -> str:

@@ -8,13 +8,16 @@ import tarfile
 from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 from kvstore.base.sanitize import escape_unprintable
 from kvstore.base.versions import build_id
 from kvstore.extensions.doctor.checks import Results, run_checks, status_of
 from kvstore.extensions.doctor.observations import ClusterObservation, MemberObservation
 from kvstore.extensions.doctor.redaction import without_credentials
+
+_NAMING: Final = ("kvstore_usage{", "kvstore_usage_limit{")
+"""The samples whose labels name users, roles, namespaces and prefixes."""
 
 
 def overall_status(results: Results) -> str:
@@ -61,6 +64,7 @@ def as_json(cluster: ClusterObservation, results: Results) -> str:
         "members": [_member(each) for each in cluster.members],
         "prefixes": None if prefixes is None else [each._asdict() for each in prefixes],
         "space": cluster.space,
+        "usage": None if cluster.usage is None else [each._asdict() for each in cluster.usage],
     }
     return json.dumps(document, indent=2)
 
@@ -82,20 +86,26 @@ def _without_backup_error(member: MemberObservation) -> MemberObservation:
 
 
 def as_bundle(cluster: ClusterObservation, skip: Collection[str]) -> bytes:
-    """Returns a gzipped tar archive, without user names. Prefixes are numbered, because keys can
-    contain secrets."""
+    """Returns a gzipped tar archive, in which users, roles, namespaces and prefixes are
+    numbered or omitted. Even a prefix can contain a secret."""
     if cluster.prefixes is not None:
         numbered = [
             each._replace(prefix=each.prefix and f"(prefix {number})", writers=())
             for number, each in enumerate(cluster.prefixes, 1)
         ]
         cluster = replace(cluster, prefixes=numbered)
+    if cluster.usage is not None:
+        rows = [
+            each._replace(name=each.name and f"({each.kind} {number})")
+            for number, each in enumerate(cluster.usage, 1)
+        ]
+        cluster = replace(cluster, usage=rows)
     cluster = replace(cluster, members=list(map(_without_backup_error, cluster.members)))
     results = run_checks(cluster, skip)
     files = {"report.txt": as_text(results) + "\n", "report.json": as_json(cluster, results) + "\n"}
     for number, member in enumerate(cluster.members, 1):
         if member.metrics:
-            lines = member.metrics.text.split("\n")
+            lines = [it for it in member.metrics.text.split("\n") if not it.startswith(_NAMING)]
             files[f"metrics-{number}.txt"] = "\n".join(map(without_credentials, lines))
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as archive:

@@ -178,7 +178,8 @@ def test_a_stale_leader_is_not_a_quorum() -> None:
 
 
 @pytest.mark.parametrize(
-    "check", ["versions", "disks", "clocks", "quota", "fragmentation", "compaction", "ports"]
+    "check",
+    ["versions", "disks", "clocks", "quota", "usage", "fragmentation", "compaction", "ports"],
 )
 def test_missing_data_is_not_health(check: str) -> None:
     assert status(check, member()) == "unknown"
