@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import time
@@ -15,6 +16,7 @@ import pytest
 from kvstore import __version__
 from kvstore.model.instances import Status
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
+from kvstore.registry.usage.quotas import Subject, SubjectKind, set_quotas
 from kvstore.store.member.users import MEMBER
 from kvstore.store.statemachine import CommandKind
 from tests.support.event_loops import in_real_time
@@ -97,6 +99,37 @@ async def test_status_of_routes_is_shown_and_refreshed(tmp_path: Path) -> None:
             assert "Programmed=False (Pending), 1 route" in await tab.text()
 
 
+@pytest.mark.nightly
+@in_real_time("drives a browser", limit_s=120)
+async def test_usage_of_many_namespaces_starts_with_the_fullest(tmp_path: Path) -> None:
+    require("chromium")
+    names = "[...document.querySelectorAll('tbody bdi')].map((each) => each.innerText)"
+    async with site(tmp_path) as frontends:
+        registry = await frontends.world.leader()
+        node = registry.member
+        await asyncio.gather(*(registry.service.create_namespace(f"n-{at}") for at in range(1000)))
+        for number in range(9):
+            await put(node, b"/namespaces/n-999/%d" % number, b"value")
+        await put(node, b"/namespaces/n-500/large", bytes(50_000))
+        await Users(frontends).add(MARKUP)
+        quotas = [
+            (Subject(SubjectKind.NAMESPACE, b"n-999"), [10**6, 10, None, None, None, None]),
+            (Subject(SubjectKind.USER, MARKUP.encode()), [None, None, None, 5, 5000, 100]),
+        ]
+        await set_quotas(node, quotas, None)
+        async with open_ui(frontends, "usage") as tab:
+            await tab.until("document.querySelector('h1')?.innerText == '1 quota is nearly full'")
+            shown = await tab.run(names)
+            assert (shown[:2], len(shown)) == (["n-999", MARKUP], 100)
+            assert await tab.run("document.querySelectorAll('main img').length") == 0
+            assert await tab.run("document.querySelector('tr.warning .share').innerText") == "90%"
+            await tab.click("thead th:nth-child(3) button")
+            await tab.until(f"{names}[0] == 'n-500'")
+            await tab.type("n-777")
+            await tab.until(f"{names}.join() == 'n-777'")
+            assert sum(each.endswith("/api/v1/usage") for each in tab.requested_urls) <= 2
+
+
 DISCONNECTED = """(async () => {
   const { cluster } = await import(new URL("ui/-/views/cluster.js", document.baseURI));
   const members = [{ id: "1", name: "n1", connected: false, answers: false }];
@@ -120,7 +153,7 @@ async def test_cluster_view_renders_a_disconnected_member(tmp_path: Path) -> Non
         assert await tab.run(DISCONNECTED)
 
 
-VIEWS = ("services", "services/s-0", "mesh", "gateway", "keys", "keys/greeting", "cluster")
+VIEWS = ("services", "services/s-0", "mesh", "gateway", "keys", "keys/greeting", "usage", "cluster")
 SEEN = """new MutationObserver(() => {
   if (!window.seenAt && document.querySelector('li a.row')) window.seenAt = performance.now();
 }).observe(document, {childList: true, subtree: true});"""

@@ -195,8 +195,10 @@ def list_leases_with_owners(c: FloodClient) -> int:
     return c.rpc("LeaseOwners/ListLeases")
 
 
-@flood("grpc Quotas/GetUsage", on=leases, quick=False)
+@flood("grpc Quotas/GetUsage", "ui GET /usage", on=leases, quick=False)
 def report_usage(c: FloodClient) -> int:
+    if c.number % 2:
+        return c.http(HTTP, "GET", "/api/v1/usage")
     return c.rpc("Quotas/GetUsage")
 
 

@@ -34,6 +34,7 @@ from kvstore.extensions.ui.routes import EXTENSION_HANDLERS, ROUTES
 from kvstore.extensions.ui.service_list import ServiceList
 from kvstore.extensions.ui.services import HistoryHandlers, ServiceHandlers
 from kvstore.extensions.ui.static_files import StaticFiles
+from kvstore.extensions.ui.usage import UsageHandlers
 from kvstore.extensions.ui.write_access import WriteAccess, forbidden
 from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.request import Request
@@ -66,6 +67,7 @@ class WebUi(AuthenticatedApi):
             self._events,
             KeyHandlers(context, calls),
             *(each(context, calls) for each in EXTENSION_HANDLERS),
+            UsageHandlers(context, calls),
             ClusterHandlers(context, calls, self.stats),
             self._login,
             OpenApiHandlers(),

@@ -269,6 +269,14 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
     ),
     *(route for each in EXTENSION_HANDLERS for route in each.routes),
     ApiRoute(
+        "usage",
+        "GET",
+        "/usage",
+        "List the usage and the limits of the namespaces and users, and of the prefixes and roles "
+        "that have a quota.",
+        schemas.USAGE,
+    ),
+    ApiRoute(
         "cluster",
         "GET",
         "/cluster",

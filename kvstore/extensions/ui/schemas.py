@@ -262,6 +262,24 @@ KEY: Final = _one_of(
 WRITTEN: Final = AT_REVISION
 DELETED: Final = with_fields(AT_REVISION, deleted=_NUMBER)
 
+_AMOUNTS: Final[Schema] = {"type": "object", "additionalProperties": {"type": "number"}}
+USAGE: Final = object_of(
+    usage=list_of(
+        object_of(
+            kind={"type": "string", "enum": ["prefix", "namespace", "user", "role"]},
+            name=_STRING,
+            limits=_COUNTS,
+            used=_AMOUNTS,
+            on_one_member=_AMOUNTS,
+            unused_leases=_NUMBER,
+            delayed=_NUMBER,
+            rejected=_NUMBER,
+            is_counting=FLAG,
+        )
+    ),
+    missing_members=STRINGS,
+)
+
 CLUSTER: Final = {
     **with_fields(
         _CLUSTER_STATUS,

@@ -79,6 +79,23 @@ def test_keys_and_their_counts_are_filtered(member: SharedMember, pay: User) -> 
         member.root.must("del", key)
 
 
+def test_a_team_sees_only_its_own_usage(member: SharedMember, pay: User) -> None:
+    def rows(user: User) -> dict[tuple[str, str], Any]:
+        return {(each["kind"], each["name"]): each for each in user.api("usage")["usage"]}
+
+    for team in ("pay", "shop"):
+        member.root.must("quota", "set", "-n", team, "--instances=9", "--role", team, "--leases=7")
+    own = rows(pay)
+    assert own.keys() == {("namespace", "pay"), ("user", "pay"), ("role", "pay")}
+    assert own["namespace", "pay"]["limits"] == {"instances": 9}
+    assert own["namespace", "pay"]["used"]["instances"] == 2
+    assert own["role", "pay"]["used"].keys() == {"leases", "watches", "rate"}
+    assert {("namespace", "shop"), ("user", "root"), ("role", "shop")} < rows(member.root).keys()
+    for team in ("pay", "shop"):
+        member.root.must("quota", "remove", "-n", team)
+        member.root.must("quota", "remove", "--role", team)
+
+
 def test_a_stream_of_services_follows_grants(member: SharedMember) -> None:
     user = member.add_reader("viewer")
     with user.request("GET", "/api/v1/events?services=*") as stream:

@@ -16,6 +16,7 @@ const TABS = [
   ["mesh", "Mesh"],
   ["gateway", "Gateway"],
   ["keys", "Keys"],
+  ["usage", "Usage"],
   ["cluster", "Cluster"],
 ];
 /** Views that are loaded on demand, or shortly after the first render. */
@@ -24,6 +25,7 @@ const LAZY_VIEWS = {
   mesh: () => import("./views/mesh.js"),
   gateway: () => import("./views/gateway.js"),
   keys: () => import("./views/keys.js"),
+  usage: () => import("./views/usage.js"),
   cluster: () => import("./views/cluster.js"),
 };
 const PRELOAD_MS = 1000;

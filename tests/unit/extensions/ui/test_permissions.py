@@ -44,7 +44,7 @@ FOR_ALL_KEYS: Final = {
     "gateway_plans",
     "gateway_usage",
 }
-FILTERED: Final = {"overview", "services", "keys", "mesh_proxies", "cluster"}
+FILTERED: Final = {"overview", "services", "keys", "mesh_proxies", "usage", "cluster"}
 """Every user may call these, and the results are filtered by permission."""
 
 

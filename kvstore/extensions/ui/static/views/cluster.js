@@ -4,7 +4,7 @@ import { request } from "../api.js";
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
 import { ago, bytes, count, number, percent, span } from "../words.js";
-import { command, curve, loading, errorBox } from "./parts.js";
+import { command, curve, errorBox, headline, loading, poll, remark } from "./parts.js";
 
 const SELF_CLEARING = " Unless compaction by size is turned off, members discard old history and"
   + " clear this alarm themselves once the live data fits.";
@@ -13,45 +13,22 @@ const POLL_MS = 2000;
 const MAX_LAG = 1000; // log entries; a smaller lag is normal
 
 export function cluster(page) {
-  const stop = new AbortController();
-  let status = null;
-  let problem = null;
-  let timer = 0;
-
-  async function load() {
-    clearTimeout(timer);
-    try {
-      if (!document.hidden || status === null) {
-        status = await request("cluster", { signal: stop.signal });
-      }
-      problem = null;
-    } catch (error) {
-      if (error.name === "AbortError") return;
-      problem = error;
-    }
-    page.draw();
-    timer = setTimeout(load, POLL_MS);
-  }
-
-  load();
+  const report = poll(page, () => POLL_MS, (signal) => request("cluster", { signal }));
   page.follow({});
 
   return {
     title: () => "Cluster",
-    close() {
-      stop.abort();
-      clearTimeout(timer);
-    },
-    onEvent: (kind) => kind === "cluster" && load(),
+    close: report.stop,
+    onEvent: (kind) => kind === "cluster" && report.refresh(),
     draw() {
+      const { data: status, problem } = report;
       if (status === null) return problem ? errorBox(problem) : loading();
       return h("div", { class: "cluster" },
         head(status),
         status.alarms.map((each) =>
-          h("p", { class: "remark warning", key: `${each.member} ${each.alarm}` }, icon("alarm"),
-            h("span", {}, h("b", {}, `${each.alarm} on ${each.member}. `),
-              "After fixing the cause, run: ", command(each.clear, page),
-              each.alarm === "NOSPACE" ? SELF_CLEARING : ""))),
+          remark(h("b", {}, `${each.alarm} on ${each.member}. `),
+            "After fixing the cause, run: ", command(each.clear, page),
+            each.alarm === "NOSPACE" ? SELF_CLEARING : "")),
         status.backup && backup(status.backup),
         h("ul", { class: "cards members" }, status.members.map((each) => member(each, status))));
     },
@@ -69,9 +46,7 @@ function head({ members, alarms }) {
   const state = !leader ? "critical" : unreachable.length || alarms.length ? "warning" : "well";
   const voters = members.filter((each) => !each.learner).length;
   const spare = Math.floor((voters - 1) / 2) - unreachable.filter((each) => !each.learner).length;
-  return h("section", { class: `headline ${state}` },
-    h("span", { class: "sign" }, icon({ well: "ok", warning: "alarm", critical: "no" }[state])),
-    h("h1", {}, heading),
+  return headline(state, heading,
     leader && members.length > 1 && h("p", { class: "subtitle" }, spare > 0
       ? `can tolerate the failure of ${count(spare, unreachable.length ? "more member" : "member")}`
       : "one more failure would lose quorum"));

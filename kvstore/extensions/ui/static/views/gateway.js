@@ -2,44 +2,25 @@
 
 import { request } from "../api.js";
 import { h } from "../dom.js";
-import { icon } from "../icons.js";
 import { clock, count, millis, number, percent } from "../words.js";
-import { curve, loading, since, errorBox } from "./parts.js";
+import { curve, errorBox, headline, loading, poll, since } from "./parts.js";
 
 const POLL_MS = 10_000;
 const COLUMNS = ["Client", "Plan", "Requests", "Daily usage", "Denied", "API keys"];
 
 export function gateway(page) {
-  const stop = new AbortController();
-  let data = null;
-  let problem = null;
-  let timer = 0;
-
-  async function load() {
-    try {
-      const [keys, plans, usage] = await Promise.all(
-        ["keys", "plans", "usage"].map((name) =>
-          request(`gateway/${name}`, { signal: stop.signal })));
-      data = { clients: keys.keys, plans: plans.plans, usage: usage.usage };
-      problem = null;
-    } catch (error) {
-      if (error.name === "AbortError") return;
-      problem = error;
-    }
-    page.draw();
-    timer = setTimeout(load, POLL_MS);
-  }
-
-  load();
+  const report = poll(page, () => POLL_MS, async (signal) => {
+    const [keys, plans, usage] = await Promise.all(
+      ["keys", "plans", "usage"].map((name) => request(`gateway/${name}`, { signal })));
+    return { clients: keys.keys, plans: plans.plans, usage: usage.usage };
+  });
   page.follow({});
 
   return {
     title: () => "Gateway",
-    close() {
-      stop.abort();
-      clearTimeout(timer);
-    },
+    close: report.stop,
     draw() {
+      const { data, problem } = report;
       if (data === null) return problem ? errorBox(problem) : loading();
       return h("div", { class: "gateway" }, head(data), clients(data), plans(data));
     },
@@ -60,9 +41,7 @@ function head({ clients, usage }) {
     : refused.length === 1 ? `${refused[0].client} has exceeded its plan`
     : refused.length ? `${count(refused.length, "client")} have exceeded their plans`
     : `${count(clients.length, "client")}, all within their plans`;
-  return h("section", { class: `headline ${refused.length ? "warning" : "well"}` },
-    h("span", { class: "sign" }, icon(refused.length ? "alarm" : "ok")),
-    h("h1", {}, heading),
+  return headline(refused.length ? "warning" : "well", heading,
     today.length > 0 &&
       h("p", { class: "subtitle" }, `${number(sum(today, "passed"))} requests today, ${
         number(sum(today, "refused"))} denied`));

@@ -9,7 +9,7 @@ import { Tree } from "../tree.js";
 import { amend, go, here } from "../where.js";
 import { count, number } from "../words.js";
 import { KeyPanel } from "./key.js";
-import { loading, errorBox } from "./parts.js";
+import { loading, errorBox, search } from "./parts.js";
 
 const HEIGHT = 34; // row height in pixels
 const DEBOUNCE_MS = 250; // debounce delay of the prefix filter
@@ -92,16 +92,10 @@ export function keys(page) {
       const some = lines.length > 0;
       return h("div", { class: "keys" },
         h("div", { class: "tools" },
-          h("label", { class: "search" }, icon("search"), h("span", { class: "sr" }, "Key prefix"),
-            h("input", {
-              type: "search", value: decode(tree.root), placeholder: "Filter by key prefix",
-              spellcheck: "false", autocapitalize: "none",
-              oninput: (event) => {
-                const prefix = event.target.value;
-                clearTimeout(typing);
-                typing = setTimeout(() => amend({ prefix }), DEBOUNCE_MS);
-              },
-            })),
+          search("Key prefix", decode(tree.root), "Filter by key prefix", (prefix) => {
+            clearTimeout(typing);
+            typing = setTimeout(() => amend({ prefix }), DEBOUNCE_MS);
+          }),
           page.overview?.may_write && h("button", { onclick: () => create() }, "New key")),
         h("div", { class: "halves" },
           h("section", { "aria-label": "Keys" }, some

@@ -7,7 +7,7 @@ import { icon } from "../icons.js";
 import { amend, here, link } from "../where.js";
 import { byName, count, percent, span } from "../words.js";
 import { hasProblem, statusBadge, statusTable } from "./conditions.js";
-import { loading, errorBox } from "./parts.js";
+import { errorBox, headline, loading, sortHeading } from "./parts.js";
 
 const POLL_MS = 2000; // the agents' reporting interval
 const POLICIES_EVERY = 3; // rounds between polls; policy status changes without a write
@@ -80,10 +80,7 @@ function head(calls, proxies, unready) {
     : "No traffic between sidecars";
   const state = failing.length ? "critical"
     : rejecting.length || unready.length ? "warning" : "well";
-  return h("section", { class: `headline ${state}` },
-    h("span", { class: "sign" },
-      icon(state === "critical" ? "no" : state === "well" ? "ok" : "alarm")),
-    h("h1", {}, title),
+  return headline(state, title,
     calls.length > 0 && h("p", { class: "subtitle" }, `${perSecond(rate)} requests per second`));
 }
 
@@ -136,10 +133,7 @@ const SORTS = {
 function table(calls) {
   const sort = here().query.get("sort") ?? "failed";
   const sorted = [...calls].sort(SORTS[sort] ?? SORTS.failed);
-  const order = sort === "name" ? "ascending" : "descending";
-  const heading = (name, title) =>
-    h("th", { scope: "col", "aria-sort": sort === name ? order : null },
-      h("button", { class: "link", onclick: () => amend({ sort: name }) }, title));
+  const heading = (name, title) => sortHeading(name, title, sort);
   const time = (ms) => (ms === null ? "" : span(ms));
   return h("div", { class: "sheet scroll" }, h("table", {},
     h("thead", {}, h("tr", {},

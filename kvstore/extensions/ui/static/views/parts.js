@@ -2,7 +2,54 @@
 
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
+import { amend } from "../where.js";
 import { ago, clock, fullTime, millis } from "../words.js";
+
+const SIGNS = { well: "ok", warning: "alarm", critical: "no" };
+
+/** Repeats `load(signal)` while the tab is visible. `delayMs(tookMs)` returns each delay. */
+export function poll(page, delayMs, load) {
+  const stop = new AbortController();
+  const state = { data: null, problem: null, refresh, stop: () => stop.abort() };
+  let timer = 0;
+
+  async function refresh() {
+    if (stop.signal.aborted) return;
+    const began = performance.now();
+    try {
+      if (!document.hidden || state.data === null) state.data = await load(stop.signal);
+      state.problem = null;
+    } catch (error) {
+      state.problem = error;
+    }
+    page.draw();
+    clearTimeout(timer);
+    timer = setTimeout(refresh, delayMs(performance.now() - began));
+  }
+
+  refresh();
+  return state;
+}
+
+/** A view's heading. `state` is well, warning or critical. */
+export const headline = (state, title, ...details) =>
+  h("section", { class: `headline ${state}` },
+    h("span", { class: "sign" }, icon(SIGNS[state])), h("h1", {}, title), details);
+
+export const remark = (...content) =>
+  h("p", { class: "remark" }, icon("alarm"), h("span", {}, content));
+
+export const search = (label, value, placeholder, onInput) =>
+  h("label", { class: "search" }, icon("search"), h("span", { class: "sr" }, label),
+    h("input", { type: "search", value, placeholder, spellcheck: "false", autocapitalize: "none",
+      oninput: (event) => onInput(event.target.value) }));
+
+/** A column header that sorts by `name`. `sort` is the current column. */
+export function sortHeading(name, title, sort) {
+  const order = name === "name" ? "ascending" : "descending";
+  return h("th", { scope: "col", "aria-sort": sort === name ? order : null },
+    h("button", { class: "link", onclick: () => amend({ sort: name }) }, title));
+}
 
 export const loading = () => h("p", { class: "loading", role: "status" }, "Loading…");
 

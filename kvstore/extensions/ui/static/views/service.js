@@ -10,7 +10,7 @@ import { amend, amended, here, link } from "../where.js";
 import { byName, clock, count, millis } from "../words.js";
 import { change, target } from "./changes.js";
 import { instancePanel } from "./instance.js";
-import { loading, moment, since, errorBox } from "./parts.js";
+import { loading, moment, remark, since, errorBox } from "./parts.js";
 import { Strip } from "./strip.js";
 
 const BACKOFF_FACTOR = 5; // delay between reloads, as a multiple of the last one's duration
@@ -245,11 +245,10 @@ function verdict(total, routable, then, at) {
 
 function selfPreservation({ guard }) {
   const held = `${guard.held} of ${count(guard.total, "instance")}`;
-  return h("p", { class: "remark warning" }, icon("alarm"),
-    h("span", {}, `Self-preservation is active: ${held} missed their heartbeats together, `,
-      "which suggests a network problem. They stay registered until ", moment(guard.until), ". ",
-      "If they are really down, run: ",
-      h("code", {}, `kvstore service self-preservation confirm ${guard.service}`)));
+  return remark(`Self-preservation is active: ${held} missed their heartbeats together, `,
+    "which suggests a network problem. They stay registered until ", moment(guard.until), ". ",
+    "If they are really down, run: ",
+    h("code", {}, `kvstore service self-preservation confirm ${guard.service}`));
 }
 
 function row(each, past, chosen) {

@@ -2,12 +2,11 @@
 
 import { request } from "../api.js";
 import { h } from "../dom.js";
-import { icon } from "../icons.js";
 import { Rows } from "../rows.js";
 import { bar, inWords, routable } from "../status.js";
 import { amend, amended, here, link } from "../where.js";
 import { byName, count, number } from "../words.js";
-import { loading, errorBox } from "./parts.js";
+import { errorBox, headline, loading, search } from "./parts.js";
 
 const FIRST_PAGE = 100; // enough to fill the largest screen; the rest is loaded afterwards
 const PAGE_SIZE = 5000; // services per later request
@@ -95,16 +94,10 @@ export function services(page) {
       const many = new Set(all.map((each) => each.namespace)).size > 1;
       const height = innerWidth < 760 ? 62 : 42;
       return h("div", { class: "services" },
-        headline(all, total, isComplete),
+        head(all, total, isComplete),
         h("div", { class: "tools" },
-          h("label", { class: "search" }, icon("search"), h("span", { class: "sr" }, "Filter"),
-            h("input", {
-              type: "search",
-              value: filter,
-              placeholder: "Type to filter: name, tag, version, zone, status",
-              spellcheck: "false",
-              oninput: (event) => amend({ filter: event.target.value }),
-            })),
+          search("Filter", filter, "Type to filter: name, tag, version, zone, status",
+            (text) => amend({ filter: text })),
           h("span", { class: "match-count", role: "status" },
             words.length || health ? `${number(matches.length)} of ${number(total)}` : "")),
         h("div", { class: "row heading", "aria-hidden": "true" },
@@ -134,7 +127,7 @@ function has(each, word) {
   return text.includes(word);
 }
 
-function headline(all, total, isComplete) {
+function head(all, total, isComplete) {
   // Unhealthy services sort first, so all have been loaded once a healthy one appears.
   const failing = all.filter((each) => each.health === "failing").length;
   const impaired = all.filter((each) => each.health === "impaired").length;
@@ -148,9 +141,7 @@ function headline(all, total, isComplete) {
     ? `${nameServices(all, failing)} ${failing === 1 ? "has" : "have"} no routable instances`
     : impaired ? `${nameServices(all, impaired)} ${impaired === 1 ? "is" : "are"} impaired`
     : total === 1 ? "The service is healthy" : `All ${number(total)} services are healthy`;
-  return h("section", { class: `headline ${failing ? "critical" : impaired ? "warning" : "well"}` },
-    h("span", { class: "sign" }, icon(failing ? "no" : impaired ? "alarm" : "ok")),
-    h("h1", {}, heading),
+  return headline(failing ? "critical" : impaired ? "warning" : "well", heading,
     h("div", { class: "parts" },
       part("failing", failing, "failing"),
       part("impaired", impaired, "impaired"),
