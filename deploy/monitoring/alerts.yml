@@ -152,6 +152,19 @@ groups:
           description: The member rejects writes until 320 MiB are free.
           runbook_url: docs/how-to/troubleshooting.md#low-disk-space
 
+      - alert: KvstoreDatabaseSpaceLow
+        expr: |
+          max by (cluster, namespace, job) (
+            kvstore_quota_charged_bytes / (etcd_server_quota_backend_bytes > 0)
+          ) >= 0.8
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: The store of {{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota.
+          description: At the quota, all members reject puts and new leases.
+          runbook_url: docs/how-to/troubleshooting.md#database-space-exceeded-nospace
+
       - alert: KvstoreDatabaseSpaceExceeded
         expr: |
           max by (cluster, namespace, job) (
@@ -179,6 +192,39 @@ groups:
           summary: A member of {{ $labels.job }} has data that differs from the others'.
           description: All members reject writes until the CORRUPT alarm is disarmed.
           runbook_url: docs/how-to/troubleshooting.md#corrupt-cluster-corrupt
+
+  - name: kvstore-quotas
+    rules:
+      # The highest value counts, because watches and requests are limited on each member. A limit
+      # of 0 that nothing exceeds raises no alert.
+      - alert: KvstoreQuotaNearlyFull
+        expr: |
+          max by (cluster, namespace, job, kind, name, resource) (
+            kvstore_usage / clamp_min(kvstore_usage_limit, 1)
+          ) >= 0.8
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The {{ $labels.kind }} {{ $labels.name }} uses {{ $value | humanizePercentage }} of its
+            limit on {{ $labels.resource }}.
+          description: At the limit, its requests for more are delayed or rejected.
+          runbook_url: docs/how-to/troubleshooting.md#nearly-full-quota-or-rate-limit
+
+      # A burst between two scrapes does not appear in `kvstore_usage`.
+      - alert: KvstoreRateLimitRejecting
+        expr: |
+          sum by (cluster, namespace, job) (
+            increase(kvstore_rate_limited_requests_total{outcome="rejected"}[5m])
+          ) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: A rate limit of {{ $labels.job }} rejected requests within the last five minutes.
+          description: A user or role sends more requests than its quota allows.
+          runbook_url: docs/how-to/troubleshooting.md#nearly-full-quota-or-rate-limit
 
   - name: kvstore-certificates
     rules:

@@ -449,3 +449,124 @@ tests:
         eval_time: 5m
         exp_samples:
           - {labels: '{alertname="KvstoreProxyRejectsConfiguration", job="kvstore"}', value: 1}
+
+  - name: each kind of limit raises an alert before it is reached
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
+      - series: 'kvstore_usage{job="kvstore", instance="a", kind="prefix", name="/jobs/", resource="bytes"}'
+        values: 79 79 80 80 10
+      - series: 'kvstore_usage_limit{job="kvstore", instance="a", kind="prefix", name="/jobs/", resource="bytes"}'
+        values: 100x9
+      - series: 'kvstore_usage{job="kvstore", instance="a", kind="namespace", name="pay", resource="keys"}'
+        values: 79 79 80 80 10
+      - series: 'kvstore_usage_limit{job="kvstore", instance="a", kind="namespace", name="pay", resource="keys"}'
+        values: 100x9
+      - series: 'kvstore_usage{job="kvstore", instance="a", kind="namespace", name="pay", resource="instances"}'
+        values: 79 79 80 80 10
+      - series: 'kvstore_usage_limit{job="kvstore", instance="a", kind="namespace", name="pay", resource="instances"}'
+        values: 100x9
+      - series: 'kvstore_usage{job="kvstore", instance="a", kind="role", name="pay", resource="leases"}'
+        values: 79 79 80 80 10
+      - series: 'kvstore_usage_limit{job="kvstore", instance="a", kind="role", name="pay", resource="leases"}'
+        values: 100x9
+      - series: 'kvstore_usage{job="kvstore", instance="a", kind="user", name="al", resource="watches"}'
+        values: 79 79 80 80 10
+      - series: 'kvstore_usage_limit{job="kvstore", instance="a", kind="user", name="al", resource="watches"}'
+        values: 100x9
+      - series: 'kvstore_usage{job="kvstore", instance="a", kind="user", name="al", resource="rate"}'
+        values: 79 79 80 80 10
+      - series: 'kvstore_usage_limit{job="kvstore", instance="a", kind="user", name="al", resource="rate"}'
+        values: 100x9
+    promql_expr_test:
+      - expr: count by (alertname, kind, name, resource) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: []
+      - expr: count by (alertname, kind, name, resource) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="KvstoreQuotaNearlyFull", kind="prefix", name="/jobs/", resource="bytes"}', value: 1}
+          - {labels: '{alertname="KvstoreQuotaNearlyFull", kind="namespace", name="pay", resource="keys"}', value: 1}
+          - {labels: '{alertname="KvstoreQuotaNearlyFull", kind="namespace", name="pay", resource="instances"}', value: 1}
+          - {labels: '{alertname="KvstoreQuotaNearlyFull", kind="role", name="pay", resource="leases"}', value: 1}
+          - {labels: '{alertname="KvstoreQuotaNearlyFull", kind="user", name="al", resource="watches"}', value: 1}
+          - {labels: '{alertname="KvstoreQuotaNearlyFull", kind="user", name="al", resource="rate"}', value: 1}
+      - expr: count by (alertname, kind, name, resource) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+
+  - name: limits apply to each member, and usage without a limit raises no alert
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
+      - series: 'kvstore_usage{job="kvstore", instance="a", kind="user", name="spread", resource="watches"}'
+        values: 60x9
+      - series: 'kvstore_usage_limit{job="kvstore", instance="a", kind="user", name="spread", resource="watches"}'
+        values: 100x9
+      - series: 'kvstore_usage{job="kvstore", instance="b", kind="user", name="spread", resource="watches"}'
+        values: 60x9
+      - series: 'kvstore_usage_limit{job="kvstore", instance="b", kind="user", name="spread", resource="watches"}'
+        values: 100x9
+      - series: 'kvstore_usage{job="kvstore", instance="a", kind="user", name="uneven", resource="watches"}'
+        values: 90x9
+      - series: 'kvstore_usage_limit{job="kvstore", instance="a", kind="user", name="uneven", resource="watches"}'
+        values: 100x9
+      - series: 'kvstore_usage{job="kvstore", instance="b", kind="user", name="uneven", resource="watches"}'
+        values: 0x9
+      - series: 'kvstore_usage_limit{job="kvstore", instance="b", kind="user", name="uneven", resource="watches"}'
+        values: 100x9
+      - series: 'kvstore_usage{job="kvstore", instance="a", kind="user", name="banned", resource="leases"}'
+        values: 0x9
+      - series: 'kvstore_usage_limit{job="kvstore", instance="a", kind="user", name="banned", resource="leases"}'
+        values: 0x9
+      - series: 'kvstore_usage{job="kvstore", instance="a", kind="user", name="free", resource="leases"}'
+        values: 9000x9
+    promql_expr_test:
+      - expr: count by (alertname, kind, name, resource) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="KvstoreQuotaNearlyFull", kind="user", name="uneven", resource="watches"}', value: 1}
+
+  - name: a rate limit rejects a burst, and then only delays requests
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
+      - series: 'kvstore_rate_limited_requests_total{job="kvstore", instance="a", outcome="rejected"}'
+        values: 0 0 50x20
+      - series: 'kvstore_rate_limited_requests_total{job="kvstore", instance="a", outcome="delayed"}'
+        values: 0+100x22
+    promql_expr_test:
+      - expr: count by (alertname, job, instance) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: []
+      - expr: count by (alertname, job, instance) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="KvstoreRateLimitRejecting", job="kvstore"}', value: 1}
+      - expr: count by (alertname, job, instance) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples: []
+
+  - name: the store approaches its quota, unless it has none
+    interval: 1m
+    input_series:
+      - {series: 'up{job="kvstore", instance="healthy"}', values: 1x90}
+      - series: 'kvstore_quota_charged_bytes{job="kvstore", instance="a"}'
+        values: 79 79 80 80 10
+      - series: 'etcd_server_quota_backend_bytes{job="kvstore", instance="a"}'
+        values: 100x9
+      - series: 'kvstore_quota_charged_bytes{job="kvstore", instance="b"}'
+        values: 500x9
+      - series: 'etcd_server_quota_backend_bytes{job="kvstore", instance="b"}'
+        values: 0x9
+    promql_expr_test:
+      - expr: count by (alertname, job, instance) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: []
+      - expr: count by (alertname, job, instance) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="KvstoreDatabaseSpaceLow", job="kvstore"}', value: 1}
+      - expr: count by (alertname, job, instance) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from kvstore.client import Client, mesh
+from kvstore.client import Client, KvError, mesh, quotas, users
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.pb.rpc_pb2 import AlarmRequest
 from tests.process.faults.test_hung_disk import cluster_of, flag, hang
@@ -199,6 +199,42 @@ def test_quota_is_exceeded(tmp_path: Path) -> None:
         monitor.resolves("KvstoreDatabaseSpaceExceeded")
 
 
+def test_store_approaches_its_quota(tmp_path: Path) -> None:
+    with (
+        make_cluster(tmp_path, extra=[f"--quota-backend-bytes={16 << 20}"]) as cluster,
+        prometheus(tmp_path, cluster) as monitor,
+        Client(cluster.endpoints, timeout=30) as client,
+    ):
+        assert_quiet(monitor)
+        for number in range(28):
+            client.put(f"/large/{number}", bytes(500_000))
+        monitor.fires("KvstoreDatabaseSpaceLow")
+        assert not monitor.alerts("KvstoreDatabaseSpaceExceeded")
+        client.compact(client.delete_prefix("/large/").header.revision, physical=True)
+        monitor.resolves("KvstoreDatabaseSpaceLow")
+
+
+def test_quotas_of_a_prefix_and_a_user(tmp_path: Path) -> None:
+    with make_cluster(tmp_path) as cluster, prometheus(tmp_path, cluster) as monitor:
+        run(cluster, "quota set --prefix /jobs/ --keys 5")
+        assert_quiet(monitor)
+        with Client(cluster.endpoints, timeout=30) as client:
+            for number in range(4):
+                client.put(f"/jobs/{number}", "")
+            summary = monitor.fires("KvstoreQuotaNearlyFull")["annotations"]["summary"]
+            assert summary == "The prefix /jobs/ uses 80% of its limit on keys."
+            client.delete("/jobs/0")
+            monitor.resolves("KvstoreQuotaNearlyFull")
+            for name in ("root", "job"):
+                run(cluster, f"user add {name} --no-password --role root")
+            token = client.call(users.token_create("job"))
+            client.call(quotas.set_quota(user="job", rate=0))
+            client.call(users.auth_enable())
+        with Client(cluster.endpoints, token=token, timeout=3) as job, pytest.raises(KvError):
+            job.get("key")
+        monitor.fires("KvstoreRateLimitRejecting")
+
+
 def test_certificate_expires_and_is_replaced(tmp_path: Path) -> None:
     authority = CertificateAuthority(tmp_path / "ca", strict=True)
     pair, [port] = authority.issue(days=90), free_ports(1)
@@ -321,5 +357,8 @@ def test_every_dashboard_query_returns_data(tmp_path: Path) -> None:
     flags = (*tls_flags(pair, *free_ports(1)), f"--backup-destination={tmp_path}/backups")
     with make_cluster(tmp_path, extra=flags) as cluster:
         add_learner(cluster)
+        run(cluster, "user add job --no-password")
+        run(cluster, "quota set -n default --bytes 1MiB --keys 100 --instances 100")
+        run(cluster, "quota set --of-user job --leases 100 --watches 100 --rate 100")
         with prometheus(tmp_path, cluster) as monitor:
             assert [query for query in dashboard_queries() if not monitor.query(query)] == []
