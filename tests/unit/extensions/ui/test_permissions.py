@@ -49,6 +49,7 @@ FILTERED: Final = {
     "mesh_calls",
     "mesh_policies",
     "mesh_proxies",
+    "usage",
     "cluster",
 }
 """Every user may call these, and the results are filtered by permission."""
