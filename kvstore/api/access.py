@@ -1,4 +1,4 @@
-"""`ExtensionContext.access`: authentication, permissions and the audit log."""
+"""`ExtensionContext.access`: authentication, permissions, users' quotas and the audit log."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from kvstore.errors import EtcdError, detach
 from kvstore.frontends.grpc.authentication import LoginNotAppliedError
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.frontends.grpc.user_limits import UserLimits
 from kvstore.frontends.http.authentication import HttpAuthenticator, LoginCache
 from kvstore.registry import authorization
 from kvstore.store.statemachine.auth.changes import AuthChange
@@ -172,6 +173,13 @@ class AccessApi:
     def require_user(self, principal: Principal | None) -> None:
         """Raises if authentication is enabled and a client is anonymous or has logged out."""
         self._api.interceptors.require_user(principal)
+
+    # ---- quotas ----------------------------------------------------------------------------
+
+    def limits_of(self, principal: Principal | None) -> UserLimits:
+        """Returns the limits on a client's request rate and watches. `AuthenticatedApi` and RPCs
+        count their requests themselves."""
+        return UserLimits(self._member.accounts, self._member.work, principal)
 
     # ---- secrets ---------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """The base class of the extensions' HTTP APIs, which checks each request before its handler runs.
 
-An API only finds a request's `Route`. The Host name, the origin and the credential are checked
-here, and a route requires a user unless it declares otherwise.
+An API only finds a request's `Route`. The Host name, the origin, the credential and the user's
+rate limit are checked here, and a route requires a user unless it declares otherwise.
 """
 
 from __future__ import annotations
@@ -68,11 +68,14 @@ class Route:
         handler: Callable[[AuthenticatedRequest], Awaitable[Response | Wait]],
         access: Access = Access.USER,
         token: str = "",
+        is_essential: bool = False,
     ) -> None:
         self.handler = handler
         self.access = access
         self.token = token
         """A token from a source that is specific to the API, such as a cookie."""
+        self.is_essential = is_essential
+        """Whether the request deletes, renews or reports health, so that no rate limit applies."""
 
 
 @mypyc_attr(allow_interpreted_subclasses=True)
@@ -106,6 +109,11 @@ class AuthenticatedApi(HttpApi):
     def _check_write(self, _request: Request, _access: Access) -> None:
         """Raises if the API restricts writes beyond the user's permissions, and denies this one."""
 
+    async def _has_essential_body(self, _client: AuthenticatedRequest) -> bool:
+        """Like `Route.is_essential`, where only the body tells. It is called only for a request
+        that exceeds a rate limit."""
+        return False
+
     @final
     async def _respond(self, request: Request) -> Response | Wait:
         route = self._route(request)
@@ -123,7 +131,19 @@ class AuthenticatedApi(HttpApi):
         else:
             token = await access.authenticate_user(request, token)
             permissions = access.current_permissions()
-        return await route.handler(AuthenticatedRequest(request, token, permissions, access))
+        client = AuthenticatedRequest(request, token, permissions, access)
+        limits = request.limits = access.limits_of(PRINCIPAL.get())
+        if not request.is_counted:
+            request.is_counted, peer = True, request.channel.client
+            if route.is_essential:
+                limits.count(peer)
+            elif not limits.try_admit(peer):
+                if await self._has_essential_body(client):
+                    limits.count(peer)
+                else:
+                    await limits.admit(peer)
+                return await self._respond(request)  # its credential may have been revoked since
+        return await route.handler(client)
 
 
 def _while_unchanged(access: AccessApi) -> Check:

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, Final
 
+from kvstore.base.memory import CLIENT
 from kvstore.errors import LEASE_NOT_FOUND, PROPOSAL_DROPPED, EtcdError
 from kvstore.frontends.grpc import validation
 from kvstore.frontends.grpc.keys import AsyncKV
@@ -45,7 +46,11 @@ class StoreApi:
 
     Reads check no permissions, except those of `for_caller`. Each write names its principal: a
     client's, None for an anonymous client, or `MEMBER` for the extension itself. Every member
-    checks that principal's permissions when it applies the write.
+    checks that principal's permissions when it applies the write, and the quotas of its keys and
+    leases. A write beyond a quota fails with an error for which `is_over_quota` is true.
+
+    A write takes its turn among those of its user. If it has none, it counts for the connection of
+    the HTTP request that the current task handles.
     """
 
     def __init__(self, member: Member) -> None:
@@ -201,14 +206,16 @@ class StoreApi:
     ) -> Awaitable[ApplyResult]:
         """Replicates a put, a deletion or a transaction."""
         kind = _KINDS[type(request)]
-        return self._member.write_async(kind, request.SerializeToString(), principal)
+        return self._member.write_async(kind, request.SerializeToString(), principal, CLIENT.get())
 
     async def transact(self, payload: bytes, principal: Principal | None, term: int = 0) -> int:
         """Replicates an encoded TxnRequest. Returns its revision, or 0 if a comparison has failed,
         a lease that it uses has ended, or the given `term` is over."""
         try:
             result: ApplyResult = await awaited(
-                lambda done: self._member.write(CommandKind.TXN, payload, done, principal, term)
+                lambda done: self._member.write(
+                    CommandKind.TXN, payload, done, principal, term, None, CLIENT.get()
+                )
             )
         except EtcdError as error:
             if error == LEASE_NOT_FOUND or (term and error == PROPOSAL_DROPPED):
@@ -220,7 +227,8 @@ class StoreApi:
         self, items: Sequence[BatchItem], principal: Principal | None, *, if_term: int = 0
     ) -> Awaitable[BatchResult]:
         """Replicates independent conditional changes of single keys as one revision, and checks
-        the quota. With `if_term`, the batch applies only in that term."""
+        the quota. With `if_term`, the batch applies only in that term. The caller must check each
+        outcome, including its `space_error`."""
         return self._member.kv.write_batch_async(items, if_term=if_term, principal=principal)
 
     def propose(
@@ -230,10 +238,16 @@ class StoreApi:
         done: Done[ApplyResult],
         principal: Principal | None,
         estimate: Estimate | None = None,
+        peer: str = "",
     ) -> None:
-        """Replicates an entry of any `CommandKind`, and passes its result to `done`. Entries are
-        proposed in the order of the calls. An `estimate` of its cost saves the member a read."""
-        self._member.write(kind, payload, done, principal, 0, estimate)
+        """Replicates an entry of any `CommandKind`, and passes its result to `done`. An `estimate`
+        of its cost saves the member a read.
+
+        `peer` identifies a client without a user, because a callback may run in the context of
+        another request. One client's entries are proposed in the order of the calls, unless their
+        cost must be measured.
+        """
+        self._member.write(kind, payload, done, principal, 0, estimate, peer)
 
     def has_feature(self, name: str) -> bool:
         """Returns whether the cluster has enabled a feature, so that its entries may be used."""
@@ -292,14 +306,16 @@ class StoreApi:
         """Grants a lease with an ID from `new_lease_id`."""
         request = rpc_pb2.LeaseGrantRequest(ID=lease_id, TTL=ttl_s)
         return self._member.write_async(
-            CommandKind.LEASE_GRANT, request.SerializeToString(), principal
+            CommandKind.LEASE_GRANT, request.SerializeToString(), principal, CLIENT.get()
         )
 
     async def revoke(self, lease_id: int, principal: Principal | None) -> None:
         """Revokes a lease and deletes its keys. Idempotent."""
         payload = rpc_pb2.LeaseRevokeRequest(ID=lease_id).SerializeToString()
         try:
-            await self._member.write_async(CommandKind.LEASE_REVOKE, payload, principal)
+            await self._member.write_async(
+                CommandKind.LEASE_REVOKE, payload, principal, CLIENT.get()
+            )
         except EtcdError as error:
             if error != LEASE_NOT_FOUND:
                 raise

@@ -216,6 +216,7 @@ API_CLASSES = {
 HANDLES = {
     ("kvstore.frontends.dns.authorization", "AuthorizedCatalog"),
     ("kvstore.frontends.grpc.keys", "AsyncKV"),
+    ("kvstore.frontends.grpc.user_limits", "UserLimits"),
     ("kvstore.registry.cached_lookups", "CachedLookups"),
     ("kvstore.store.member.maintenance.cleanup", "Ages"),
 }

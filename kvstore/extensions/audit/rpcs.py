@@ -252,6 +252,7 @@ class _AuditedWriter:
         self._finished = False
         self.http_request = CURRENT.get()
         self.via_gateway = writer.via_gateway
+        self.is_counted = writer.is_counted
         self.metadata = writer.metadata
         self.peer = writer.peer
         self.certificate_user = writer.certificate_user

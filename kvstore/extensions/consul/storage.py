@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 from kvstore.api.context import ExtensionContext
+from kvstore.base.memory import CLIENT
 from kvstore.base.result_meter import ResultMeter, task_reservation
 from kvstore.errors import EtcdError
 from kvstore.extensions.consul import limits
@@ -230,7 +231,7 @@ class Leases:
         is_written = False
         try:
             with store.keeping_alive((lease,), principal):
-                store.propose(CommandKind.LEASE_GRANT, grant, done, principal)
+                store.propose(CommandKind.LEASE_GRANT, grant, done, principal, peer=CLIENT.get())
                 revision = await write(store, request)
                 if (error := await outcome) is not None:
                     raise error

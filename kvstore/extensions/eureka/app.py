@@ -13,7 +13,7 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import unquote
 
-from kvstore.api.authenticated_api import AuthenticatedApi, Route
+from kvstore.api.authenticated_api import AuthenticatedApi, AuthenticatedRequest, Route
 from kvstore.api.context import ExtensionContext
 from kvstore.base.timestamps import rfc3339
 from kvstore.errors import EtcdError
@@ -61,7 +61,8 @@ class _Router(AuthenticatedApi):
         self._clock = context.member.wall_ms
         self._page = {"GET": StatusPage(context, lists).show}
         read = ReadEndpoints(context.registry, lists)
-        write = WriteEndpoints(context)
+        write = self._write = WriteEndpoints(context)
+        self._essential = (write.renew, write.cancel, write.override, write.release)
         self._routes: Routes = {
             ("apps",): {"GET": read.applications},
             ("apps", "delta"): {"GET": partial(read.applications, is_delta=True)},
@@ -110,7 +111,14 @@ class _Router(AuthenticatedApi):
         handler = methods.get("GET" if request.method == "HEAD" else request.method)
         if handler is None:
             raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, headers=allowed)
-        return Route(lambda client: handler(EurekaRequest(client), *names))
+        return Route(
+            lambda client: handler(EurekaRequest(client), *names),
+            is_essential=handler in self._essential,
+        )
+
+    async def _has_essential_body(self, client: AuthenticatedRequest) -> bool:
+        is_registration = client.request.method == "POST"
+        return is_registration and await self._write.reports_health(EurekaRequest(client))
 
     def _find(self, path: str) -> tuple[Mapping[str, Handler], Sequence[str]]:
         """Returns the path's handlers by method, and the names in the path."""

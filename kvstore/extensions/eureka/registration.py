@@ -16,11 +16,12 @@ from kvstore.extensions.eureka.model import (
 from kvstore.extensions.eureka.request import EurekaRequest, instance_name
 from kvstore.extensions.eureka.response import NO_CONTENT, RawBodyError, empty, respond
 from kvstore.frontends.http.api_base import ApiError
+from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.response import Response
 from kvstore.model.addresses import is_wildcard, wildcard_message
 from kvstore.model.fields import InstanceName, Status
 from kvstore.model.instances import Instance, Reason, check
-from kvstore.model.names import instance_key
+from kvstore.model.names import ValidationError, instance_key
 from kvstore.registry.authorization import note_instance
 from kvstore.registry.lifecycle import after_override, after_report
 
@@ -57,6 +58,20 @@ class WriteEndpoints:
         revives = requested.reported is Status.UP
         await self._registry.change_instance(name, attempt, revives=revives)
         return empty(NO_CONTENT)
+
+    async def reports_health(self, req: EurekaRequest) -> bool:
+        """Returns whether a registration changes the status of an existing instance, which is how
+        clients report their health, or is one without which its heartbeats would fail."""
+        try:
+            requested = await req.instance()
+        except ApiError, BodyTooLargeError, ValidationError:
+            return False
+        stored = self._stored(requested.name)
+        if stored is None:
+            return False
+        timestamp = requested.extra["eureka"].get("lastDirtyTimestamp")
+        client_dirty_ms = None if timestamp is None else int(timestamp)
+        return requested.reported is not stored.reported or _must_register(stored, client_dirty_ms)
 
     async def renew(self, req: EurekaRequest, app: str, id_: str) -> Response:
         """PUT apps/APP/ID: a heartbeat, which writes nothing to the store.

@@ -122,7 +122,12 @@ class WebUi(AuthenticatedApi):
                 {"Allow": ", ".join(methods)},
             )
         access = Access.OPEN if route.is_open else Access.USER
-        return Route(partial(self._serve, route, names), access, self._login.token(request))
+        return Route(
+            partial(self._serve, route, names),
+            access,
+            self._login.token(request),
+            route.is_essential,
+        )
 
     def _check_write(self, request: Request, access: Access) -> None:
         """Denies cross-origin writes regardless of `--cors`, and applies `WriteAccess`."""

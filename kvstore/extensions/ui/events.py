@@ -238,6 +238,7 @@ class EventHandlers(HandlerGroup):
         subscribed = {"services": services, "keys": keys, "cluster": cluster}
         sent_revisions = {kind: start for kind, enabled in subscribed.items() if enabled}
         listener = _Listener(scope, cluster=cluster, sent_revisions=sent_revisions)
+        remove_watch = self._access.limits_of(PRINCIPAL.get()).add_watch()
         key_watch = self._watch_keys(req, listener, spans) if keys else None
         self._listeners[listener] = None
         try:
@@ -256,6 +257,7 @@ class EventHandlers(HandlerGroup):
         except ConnectionResetError:  # the client disconnected during a write
             return Response()
         finally:
+            remove_watch()
             self._listeners.pop(listener, None)
             await cancel_and_wait(key_watch)
 

@@ -74,6 +74,12 @@ class ApiRoute(NamedTuple):
         """Whether the operation needs the service catalog to be loaded."""
         return self.path.split("/")[1] in ("overview", "services", "find", "events")
 
+    @property
+    def is_essential(self) -> bool:
+        """Whether no rate limit applies, because the operation deletes, renews or reports health,
+        or shows a user its quotas."""
+        return self.method == "DELETE" or self.name in ("heartbeat", "set_status", "usage")
+
 
 ANY_NAMESPACE: Final = Param(
     "namespace",

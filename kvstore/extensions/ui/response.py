@@ -15,6 +15,7 @@ from kvstore.errors import (
     USER_EMPTY,
     Code,
     EtcdError,
+    is_over_quota,
 )
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.authentication import needs_login
@@ -114,6 +115,8 @@ def to_api_error(error: EtcdError) -> UiApiError:
         )
     elif error == TOO_MANY_REQUESTS:
         status, code, do = _KINDS[Code.RESOURCE_EXHAUSTED]
+    elif is_over_quota(error):
+        code, do = "over_quota", "Reduce the usage, or ask an administrator to raise the quota."
     elif error == NO_SPACE:
         status, code = HTTPStatus.INSUFFICIENT_STORAGE, "no_space"
         do = (

@@ -189,6 +189,11 @@ class StreamWriter(Protocol):
         """See `Call.via_gateway`."""
 
     @property
+    def is_counted(self) -> bool:
+        """Whether the stream is a part of a request that has been counted for its user already, and
+        as a watch if it is one."""
+
+    @property
     def metadata(self) -> Mapping[str, str | bytes]:
         """The request metadata. For a repeated key, the last value wins."""
 

@@ -47,10 +47,11 @@ class CallerInfo:
     """A client's request metadata, address (in gRPC's format) and timeout.
 
     `certificate_user` is the name in the client certificate, if the front end accepts it as a user
-    name. etcd's JSON API does not.
+    name. etcd's JSON API does not. `is_counted` is true if the front end has counted the client's
+    request for its user, so that the calls that carry it out count no more.
     """
 
-    __slots__ = ("certificate_user", "metadata", "peer", "timeout_s")
+    __slots__ = ("certificate_user", "is_counted", "metadata", "peer", "timeout_s")
 
     def __init__(
         self,
@@ -58,17 +59,25 @@ class CallerInfo:
         peer: str,
         timeout_s: float | None,
         certificate_user: str | None = None,
+        *,
+        is_counted: bool = False,
     ) -> None:
         self.metadata = metadata
         self.peer = peer
         self.timeout_s = timeout_s
         self.certificate_user = certificate_user
+        self.is_counted = is_counted
 
 
 class _Call(AwaitableCall):
-    def __init__(self, payload: bytes, caller: CallerInfo) -> None:
+    def __init__(self, payload: bytes, caller: CallerInfo, is_retry: bool = False) -> None:
         super().__init__(payload, caller.metadata, caller.peer, caller.timeout_s)
         self._user = caller.certificate_user
+        self._is_counted = caller.is_counted or is_retry
+
+    @property
+    def is_counted(self) -> bool:
+        return self._is_counted
 
     @property
     def via_gateway(self) -> bool:
@@ -85,6 +94,7 @@ class _InProcessWriter:
     def __init__(self, caller: CallerInfo) -> None:
         self.certificate_user = caller.certificate_user
         self.via_gateway = caller.certificate_user is None
+        self.is_counted = caller.is_counted
         self.metadata = caller.metadata
         self.peer = caller.peer
         self.closed = False
@@ -167,7 +177,8 @@ class InProcessCalls:
             self._received(method, payload)
             scope.reserve(len(payload), caller.peer)
             for retries_left in reversed(range(_LEADER_CHANGES_MAX + 1)):
-                call, start, response = _Call(payload, caller), monotonic(), b""
+                call = _Call(payload, caller, is_retry=retries_left < _LEADER_CHANGES_MAX)
+                start, response = monotonic(), b""
                 try:
                     response = await call.result(method.handler)
                     break

@@ -1,19 +1,21 @@
-"""Counts calls for their users, and applies the quotas on request rates and watches."""
+"""Counts requests for their users, and applies the quotas on request rates and watches."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from kvstore.errors import EtcdError
 from kvstore.frontends.grpc.call import Call, StreamHandler, UnaryHandler, UnaryResult
 from kvstore.frontends.grpc.delayed_calls import await_handler, counted_stream
 from kvstore.frontends.grpc.limits import TXN_INLINE_BYTES
 from kvstore.pb.rpc_pb2 import TxnRequest
-from kvstore.store.member.clients.user_accounts import UserAccounts
+from kvstore.store.member.clients.user_accounts import UserAccount, UserAccounts
 from kvstore.store.member.clients.work_account import WorkAccount, client_name
+from kvstore.store.member.users import Principal
 
 _ESSENTIAL_METHODS: Final = frozenset(
     (
@@ -26,6 +28,63 @@ _ESSENTIAL_METHODS: Final = frozenset(
 and those with which a user finds out about its quota or an administrator changes it."""
 _WATCHING_PREFIXES: Final = ("Watch", "Observe")
 """A server stream whose method begins with one of these counts as a watch."""
+
+
+class UserLimits:
+    """The quotas of one user, for requests that are not RPCs.
+
+    Pass each request to exactly one of `count`, `admit` and `reserve`, unless `try_admit` has
+    accepted it. Their `peer` names the client's connection, as in `Member.write`. The object may be
+    kept, because it always applies the current quotas.
+    """
+
+    __slots__ = ("_accounts", "_principal", "_work")
+
+    def __init__(
+        self, accounts: UserAccounts, work: WorkAccount, principal: Principal | None
+    ) -> None:
+        self._accounts = accounts
+        self._work = work
+        self._principal = principal
+
+    def _active_account(self, peer: str) -> UserAccount:
+        """Returns the account of a client that has sent a request, and so must not wait for a
+        heavy one."""
+        self._work.client(client_name(self._principal, peer))
+        return self._accounts.of(self._principal)
+
+    def count(self, peer: str) -> None:
+        """Counts a request that no rate limit may delay: a deletion, renewal or health update."""
+        self._active_account(peer).count()
+
+    def try_admit(self, peer: str) -> bool:
+        """Counts a request if it may run now, and returns whether it has."""
+        return self._active_account(peer).try_admit()
+
+    def admit(self, peer: str) -> Awaitable[None]:
+        """Counts a request and waits until it may run. Raises TOO_MANY_REQUESTS."""
+        return self._active_account(peer).admit()
+
+    def reserve(self, peer: str) -> tuple[float, EtcdError | None]:
+        """Like `admit`, but leaves the wait to the caller. Returns its duration, and the error with
+        which the request must then fail, if any."""
+        return self._active_account(peer).reserve()
+
+    def add_watch(self) -> Callable[[], None]:
+        """Counts a watch, and returns the function to call once when it ends. Raises EtcdError if
+        it would exceed a quota."""
+        self.check_watch()
+        return self.count_watch()
+
+    def check_watch(self) -> None:
+        """Raises EtcdError if another watch would exceed a quota."""
+        self._accounts.of(self._principal).check_watch()
+
+    def count_watch(self) -> Callable[[], None]:
+        """Like `add_watch`, for a watch that no quota may reject."""
+        account = self._accounts.of(self._principal)
+        account.count_watch()
+        return account.remove_watch
 
 
 def limited_handler(

@@ -90,9 +90,10 @@ class HttpAuthenticator:
 
     def caller(self, request: Request, token: str = "") -> CallerInfo:
         """Returns the caller info for making in-process gRPC calls on the client's behalf, with an
-        optional login `token`."""
+        optional login `token`. They do not count as further requests."""
         metadata: Mapping[str, str | bytes] = {"authorization": token} if token else {}
-        return CallerInfo(metadata, request.channel.client, None, request.channel.user)
+        channel = request.channel
+        return CallerInfo(metadata, channel.client, None, channel.user, is_counted=True)
 
     async def authenticate(
         self, request: Request, token: str = "", *, acl: bool = False

@@ -12,6 +12,7 @@ import asyncio
 from contextvars import Context
 from typing import Final
 
+from kvstore.frontends.grpc.user_limits import UserLimits
 from kvstore.frontends.http.request import CacheKey
 from kvstore.frontends.http.response import Check, Dependencies
 from kvstore.registry.response_cache import CacheSection, ResponseCache
@@ -34,7 +35,7 @@ LIFETIME_S: Final = 120.0
 class EncodedResponse:
     """A response that equivalent requests can get without their handler."""
 
-    __slots__ = ("body", "dependencies", "head", "is_authorized", "user")
+    __slots__ = ("body", "dependencies", "head", "is_authorized", "limits", "user")
 
     def __init__(
         self,
@@ -43,6 +44,7 @@ class EncodedResponse:
         is_authorized: Check,
         dependencies: Dependencies | None,
         user: str | None,
+        limits: UserLimits | None,
     ) -> None:
         self.head = head
         self.body = body
@@ -51,6 +53,7 @@ class EncodedResponse:
         """None if it is only for the requests that have shared a wait."""
         self.user = user
         """The user for the slow request log, or None if the request is exempt from it."""
+        self.limits = limits
 
 
 class CachedResponses:

@@ -16,6 +16,7 @@ from typing import Any, Final, cast
 from kvstore.base.memory import MEMORY, Reservation
 from kvstore.base.network.read_timeout import READ_TIMEOUT_S, read_timeout_s
 from kvstore.errors import EtcdError, detach
+from kvstore.frontends.grpc.user_limits import UserLimits
 from kvstore.frontends.http.bodies import discard_body
 from kvstore.frontends.http.cached_responses import EncodedResponse
 from kvstore.frontends.http.flow_control import Buffer, FlowControl
@@ -304,6 +305,8 @@ class HttpConnection(asyncio.Protocol):
         """Serves the current request with a cached response, or adds it to the wait of equivalent
         ones. Returns False if it needs its handler. `resumed` is set if it has passed a barrier."""
         if (cached := self._site.responses.find(key)) is not None:
+            if resumed is None and not self._try_admit(cached.limits):
+                return False
             barrier = None if cached.dependencies is None else cached.dependencies.barrier
             if resumed is not None or not self._park_behind(barrier):
                 self._send_shared(cached, resumed)
@@ -315,10 +318,17 @@ class HttpConnection(asyncio.Protocol):
         group = self._site.waits.find(key)
         if group is None or group.wait is None:
             return False
+        if resumed is None and not self._try_admit(group.limits):
+            return False
         if resumed is not None or not self._park_behind(group.wait.barrier):
             self._parked = ParkedQuery(self, None)
             self._site.waits.join(group, self._parked)
         return True
+
+    def _try_admit(self, limits: UserLimits | None) -> bool:
+        """Counts the current request, unless it exceeds a rate limit. It then needs its handler,
+        which delays or rejects it."""
+        return limits is None or limits.try_admit(self._channel.client)
 
     def _park_behind(self, barrier: ReadBarrier | None) -> bool:
         """Parks the current request if it must pass a barrier, and returns whether it has."""
@@ -448,7 +458,9 @@ class HttpConnection(asyncio.Protocol):
         if response.status not in (200, 404) or "\r\nSet-Cookie:" in response.lines:
             return
         user = current_user() if request.is_timed else None
-        encoded = EncodedResponse(head, body, is_authorized, response.dependencies, user)
+        encoded = EncodedResponse(
+            head, body, is_authorized, response.dependencies, user, request.limits
+        )
         followers, self._followers = self._followers, None
         if followers is not None:
             self._site.waits.release(followers, encoded)

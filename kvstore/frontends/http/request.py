@@ -13,6 +13,7 @@ from multidict import CIMultiDict, MultiDict
 from yarl import URL
 
 from kvstore.errors import EtcdError
+from kvstore.frontends.grpc.user_limits import UserLimits
 from kvstore.frontends.http.channel import Channel
 from kvstore.frontends.http.request_line import RequestLine
 from kvstore.frontends.http.response import Check, Response
@@ -99,6 +100,11 @@ class Request:
         self.is_authorized: Check | None = None
         """Returns whether the credential still has the same permissions. `HttpAuthenticator` sets
         it. Without it, the response is not shared."""
+        self.limits: UserLimits | None = None
+        """The quotas of its user, which `AuthenticatedApi` sets. The server applies them to its
+        wait, and to the requests that share that wait or its response."""
+        self.is_counted = False
+        """Whether it has been counted for its user. A request can be handled more than once."""
 
         self.started_at = 0.0
         """When it was first handled or parked, by `time.monotonic`."""

@@ -7,6 +7,9 @@ equivalent requests join the group without running their handler. Each has its o
 the change, no more can join. The handler then runs for one of them, and its response goes to the
 others, which are its *followers*. If that cannot be shared, each follower runs the handler too.
 
+A query counts as a watch of its user while it is in such a group. One that exceeds the user's quota
+is resumed with that error instead.
+
 A group that waits for a barrier has the requests that arrive before the barrier's next call.
 """
 
@@ -21,6 +24,7 @@ from time import monotonic
 from typing import Final, Protocol
 
 from kvstore.errors import EtcdError, detach
+from kvstore.frontends.grpc.user_limits import UserLimits
 from kvstore.frontends.http.cached_responses import EncodedResponse
 from kvstore.frontends.http.request import CacheKey, Request
 from kvstore.frontends.http.response import Check, ReadBarrier
@@ -42,8 +46,8 @@ class ParkedQuery:
     """A request in a group, and after it has left, the result of its wait."""
 
     __slots__ = (
-        "connection", "deadline", "failure", "followers", "group", "has_passed_barrier", "request",
-        "started_at", "timer", "wait_end",
+        "connection", "deadline", "failure", "followers", "group", "has_passed_barrier",
+        "remove_watch", "request", "started_at", "timer", "wait_end",
     )  # fmt: skip
 
     def __init__(self, connection: ParkedConnection, request: Request | None) -> None:
@@ -54,6 +58,7 @@ class ParkedQuery:
         self.deadline = None if request is None else request.deadline
         self.group: WaitGroup | None = None
         self.timer: asyncio.TimerHandle | None = None
+        self.remove_watch: Callable[[], None] | None = None
         self.wait_end: WaitEnd | None = None
         self.has_passed_barrier = False
         self.failure: EtcdError | None = None
@@ -62,6 +67,7 @@ class ParkedQuery:
 
     def report_to(self, request: Request) -> None:
         """Tells the query's request how its wait has ended."""
+        request.is_counted = True
         request.started_at = self.started_at
         request.deadline = self.deadline
         request.wait_end = self.wait_end
@@ -72,13 +78,14 @@ class WaitGroup:
     """The queries that wait for the same change or for the same call of a barrier."""
 
     __slots__ = (
-        "failure", "has_passed_barrier", "is_authorized", "is_woken", "key", "needs_response",
-        "queries", "response", "unsubscribe", "wait", "wait_end",
+        "failure", "has_passed_barrier", "is_authorized", "is_woken", "key", "limits",
+        "needs_response", "queries", "response", "unsubscribe", "wait", "wait_end",
     )  # fmt: skip
 
-    def __init__(self, wait: Wait | None) -> None:
-        """`wait` is None for a barrier."""
+    def __init__(self, wait: Wait | None, limits: UserLimits | None = None) -> None:
+        """`wait` is None for a barrier. `limits` are those of the user whose queries wait."""
         self.wait = wait
+        self.limits = limits
         self.queries: dict[ParkedQuery, None] = {}
         self.key: CacheKey | None = None
         self.is_authorized: Check | None = None
@@ -114,12 +121,14 @@ class WaitTable:
         if key is not None and (joinable := self.find(key)) is not None:
             self.join(joinable, query)
             return query
-        group = WaitGroup(wait)
+        group = WaitGroup(wait, request.limits)
+        self.join(group, query)
+        if query.group is not group:
+            return query
         self.groups[group] = None
         if key is not None:
             group.key, group.is_authorized = key, request.is_authorized
             self._joinable[key] = group
-        self.join(group, query)
         group.unsubscribe = wait.subscribe(partial(self._wake, group))
         return query
 
@@ -131,7 +140,14 @@ class WaitTable:
         return group
 
     def join(self, group: WaitGroup, query: ParkedQuery) -> None:
-        """Adds a query to a group, and starts its timeout."""
+        """Adds a query to a group, and starts its timeout, unless that exceeds a quota."""
+        if group.limits is not None:
+            try:
+                query.remove_watch = group.limits.add_watch()
+            except EtcdError as error:
+                detach(error)
+                self._reject(query, error)
+                return
         query.group = group
         group.queries[query] = None
         if group.wait is not None:
@@ -139,6 +155,13 @@ class WaitTable:
             if query.deadline is None:
                 query.deadline = loop.time() + group.wait.draw_timeout_s()
             query.timer = loop.call_at(query.deadline, self._time_out, query)
+
+    def _reject(self, query: ParkedQuery, error: EtcdError) -> None:
+        """Resumes a query with an error, once its connection has recorded that it is parked."""
+        group = WaitGroup(None)
+        self.groups[group] = None
+        self.join(group, query)
+        self._wake(group, error)
 
     def park_behind(self, barrier: ReadBarrier, query: ParkedQuery) -> None:
         """Parks a query until the next call of a barrier has returned."""
@@ -157,6 +180,9 @@ class WaitTable:
         if query.timer is not None:
             query.timer.cancel()
             query.timer = None
+        remove_watch, query.remove_watch = query.remove_watch, None
+        if remove_watch is not None:
+            remove_watch()
         group, query.group = query.group, None
         if group is not None:
             group.queries.pop(query, None)

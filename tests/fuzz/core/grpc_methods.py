@@ -78,6 +78,7 @@ class _StreamWriter:
 
     metadata: Mapping[str, str | bytes] = {}
     peer = "unix:"
+    is_counted = False
 
     def __init__(self) -> None:
         self.finished = False

@@ -246,6 +246,7 @@ class Stream:
         self.metadata = credentials.metadata
         self.certificate_user = credentials.certificate_user
         self.peer = "client"
+        self.is_counted = False
         self.stalled = False
         self._network = network
         self._path = path

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from kvstore.api.context import ExtensionContext
-from kvstore.errors import NO_SPACE, EtcdError, detach
+from kvstore.errors import EtcdError, detach, is_over_quota, lacks_space
 from kvstore.extensions.consul.catalog.nodes import TTL_PREFIX, ConsulNode, ttl_key
 from kvstore.extensions.consul.checks.definitions import CheckDefinition
 from kvstore.extensions.consul.storage import Leases, reworded
@@ -160,7 +160,7 @@ class NodeKeys:
             value = after.encode() if after else None
             return await self._registry.compare_and_swap(key, expected, value)
         except EtcdError as error:
-            if error != NO_SPACE or after is None or not _is_health_change(before, after):
+            if after is None or not _may_use_reserve(before, after, error):
                 raise
             detach(error)
         return bool(await self._registry.put_in_reserve(key, after.encode(), expected))
@@ -177,7 +177,7 @@ class NodeKeys:
     ) -> bool:
         """Records an update of a TTL check and restarts its TTL. Returns whether it had expired.
 
-        A check that is already `registered` can recover even while the store is full.
+        A check that is already `registered` can recover even if the store or a quota is full.
         """
         key = ttl_key(node, check_id)
         current = self._leases.get((node, check_id))
@@ -192,7 +192,7 @@ class NodeKeys:
                 request = TxnRequest(success=[put_op(key, value, lease)])
                 await reworded(self._store.write(request, PRINCIPAL.get()))
         except EtcdError as error:
-            if error != NO_SPACE or not registered:
+            if not (lacks_space(error) and registered):
                 raise
             detach(error)
             lease = self._store.new_lease_id()
@@ -252,14 +252,19 @@ class NodeKeys:
                 detach(error)
 
 
-def _is_health_change(before: ConsulNode | None, after: ConsulNode) -> bool:
-    """Returns whether only maintenance mode or the status of existing checks changes."""
+def _may_use_reserve(before: ConsulNode | None, after: ConsulNode, error: EtcdError) -> bool:
+    """Returns whether a write lacks space, and changes only maintenance mode or the status of
+    existing checks. A quota admits new output too, because the store has room for it."""
+    if not lacks_space(error):
+        return False
     old = before or ConsulNode(after.name, after.name)
     statuses = [[check.status for check in node.checks] for node in (old, after)]
+    is_toggled = (old.maintenance is None) != (after.maintenance is None)
+    admits_output = before is not None and is_over_quota(error)
     return (
         after._replace(checks=old.checks, maintenance=old.maintenance) == old
         and [each.definition for each in old.checks] == [each.definition for each in after.checks]
-        and (statuses[0] != statuses[1] or (old.maintenance is None) != (after.maintenance is None))
+        and (statuses[0] != statuses[1] or is_toggled or admits_output)
         and len(after.encode()) <= len(old.encode()) + GROWTH_BYTES_MAX
     )
 

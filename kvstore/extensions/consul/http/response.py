@@ -13,7 +13,7 @@ import orjson
 
 from kvstore.base.memory import CLIENT, MEMORY, Reservation
 from kvstore.base.tasks import shielded
-from kvstore.errors import USER_EMPTY, Code, EtcdError
+from kvstore.errors import TOO_MANY_REQUESTS, USER_EMPTY, Code, EtcdError
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.frontends.http.api_base import ApiError, gzip_body
@@ -230,6 +230,8 @@ def to_api_error(error: EtcdError) -> ApiError:
         return ApiError(HTTPStatus.FORBIDDEN, "ACL not found")
     if error.message.endswith(USER_EMPTY.message):
         return ApiError(HTTPStatus.FORBIDDEN, DENIED)
+    if error == TOO_MANY_REQUESTS:
+        return ApiError(HTTPStatus.TOO_MANY_REQUESTS, error.explanation)
     status = {
         Code.PERMISSION_DENIED: HTTPStatus.FORBIDDEN,
         Code.UNAUTHENTICATED: HTTPStatus.FORBIDDEN,

@@ -28,6 +28,7 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import SECRET_HEADER, NameReservedError
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.http.consistency import NO_CLUSTER_LEADER, BlockedReads
+from kvstore.extensions.consul.http.essential import has_essential_body, is_essential
 from kvstore.extensions.consul.http.forwarding import DatacenterForwarder, WrongDatacenterError
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import (
@@ -42,6 +43,7 @@ from kvstore.extensions.consul.http.response import (
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.bodies import BodyTooLargeError
 from kvstore.frontends.http.request import Request
+from kvstore.frontends.http.request_line import RequestLine
 from kvstore.frontends.http.response import Response, text_response
 from kvstore.frontends.http.wait import Wait
 from kvstore.model.names import ValidationError
@@ -66,12 +68,14 @@ class RouteGroup(Protocol):
 class _Endpoint:
     """The part of a route that depends only on the request line."""
 
-    def __init__(self, handler: Handler, path: str, name: str) -> None:
+    def __init__(self, handler: Handler, path: str, name: str, line: RequestLine) -> None:
         self.handler = handler
+        self.path = path
         self.name = name
         self.is_public = path.startswith("status/")
         """As in Consul, the status needs no token."""
         self.takes_heartbeats = path == "catalog/register"
+        self.is_essential = is_essential(line, path)
 
 
 class Router(AuthenticatedApi):
@@ -141,7 +145,19 @@ class Router(AuthenticatedApi):
         # The handler of a heartbeat verifies its secret.
         is_heartbeat = endpoint.takes_heartbeats and bool(request.headers.get(SECRET_HEADER))
         access = Access.OPEN if is_heartbeat or endpoint.is_public else Access.ACL
-        return Route(lambda client: self._serve(handler, req, client), access, req.token)
+        return Route(
+            lambda client: self._serve(handler, req, client),
+            access,
+            req.token,
+            endpoint.is_essential,
+        )
+
+    async def _has_essential_body(self, client: AuthenticatedRequest) -> bool:
+        endpoint = client.request.line.endpoint
+        if not isinstance(endpoint, _Endpoint):
+            return False
+        req = ConsulRequest(client.request, endpoint.name, self._require_user)
+        return await has_essential_body(req, endpoint.path)
 
     def _resolve(self, request: Request) -> _Endpoint | Route | Response:
         """Returns the endpoint that a request line names, unless no handler here serves it."""
@@ -167,7 +183,7 @@ class Router(AuthenticatedApi):
                 return Response(headers=allowed)
             text = f"method {request.method} not allowed"
             raise ApiError(HTTPStatus.METHOD_NOT_ALLOWED, text, allowed)
-        return _Endpoint(handler, path, name)
+        return _Endpoint(handler, path, name, request.line)
 
     def _route_to_remote(self, remote: RemoteDatacenter, req: ConsulRequest) -> Route:
         # Only the other datacenter can verify the token.

@@ -295,4 +295,7 @@ def _deletion(entry: CatalogEntry, reason: Reason) -> BatchItem:
 
 async def _submit(store: StoreApi, *items: BatchItem) -> bool:
     result = await store.write_batch(items, PRINCIPAL.get())
+    for outcome in result.outcomes:
+        if (error := outcome.space_error()) is not None:
+            raise error
     return all(each.failure == BatchFailure.NONE for each in result.outcomes)

@@ -49,6 +49,7 @@ class BidiCall(SendingStream):
         "peer",
     )
     via_gateway: ClassVar[bool] = False
+    is_counted: ClassVar[bool] = False
 
     def __init__(
         self,

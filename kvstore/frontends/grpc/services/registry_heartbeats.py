@@ -14,6 +14,7 @@ from kvstore.frontends.grpc.encoding import serialize
 from kvstore.frontends.grpc.interceptors import Interceptors
 from kvstore.frontends.grpc.ordered_session import OrderedSession, ResponseSlot
 from kvstore.frontends.grpc.services.registry_messages import instance_name
+from kvstore.frontends.grpc.user_limits import UserLimits
 from kvstore.model.names import InstanceName
 from kvstore.pb import registry_pb2 as pb
 from kvstore.registry.limits import HEARTBEAT_CHUNK
@@ -83,10 +84,23 @@ class HeartbeatSession(OrderedSession):
         request = validation.parse_streamed(pb.HeartbeatRequest, payload)
         slot = ResponseSlot()
         self._queue.append(slot)
-        if self._has_token or self._authenticator.auth.enabled:
+        if self._authenticator.auth.enabled:
+            start = partial(self._start, request, slot)
+            self.authorize(partial(self._count_and_permit, request), start)
+            return
+        self._count(None)
+        if self._has_token:
             self._authorize_and_start(request, slot)
         else:
             self._start(request, slot, False)
+
+    def _count(self, principal: Principal | None) -> None:
+        member = self._registry.member
+        UserLimits(member.accounts, member.work, principal).count(self._writer.peer)
+
+    async def _count_and_permit(self, request: Any, principal: Principal | None) -> None:
+        self._count(principal)
+        await self._permit(request, principal)
 
     def _authorize_and_start(self, request: Any, slot: ResponseSlot) -> None:
         self.authorize(partial(self._permit, request), partial(self._start, request, slot))

@@ -93,8 +93,16 @@ class _WatchSession:
         ):
             self._authenticate(request)
         else:
-            self._accounts.anonymous.count()
-            self._stream.request(request, self._accounts.anonymous)
+            if not self._writer.is_counted:
+                self._accounts.anonymous.count()
+            self._execute(request, None)
+
+    def _try_admit(self) -> bool:
+        return self._writer.is_counted or self._accounts.of(self._principal).try_admit()
+
+    def _execute(self, request: rpc_pb2.WatchRequest, principal: Principal | None) -> None:
+        account = None if self._writer.is_counted else self._accounts.of(principal)
+        self._stream.request(request, account)
 
     def _authenticate(self, request: rpc_pb2.WatchRequest) -> None:
         """Authenticates the caller and creates the watch if it is permitted."""
@@ -104,9 +112,8 @@ class _WatchSession:
             if isinstance(error, EtcdError):
                 detach(error)
         else:
-            account = self._accounts.of(self._principal)
-            if account.try_admit():
-                self._stream.request(request, account)
+            if self._try_admit():
+                self._execute(request, self._principal)
                 return
         self._auth_task = asyncio.get_running_loop().create_task(self._wait(request))
 
@@ -116,10 +123,10 @@ class _WatchSession:
 
         try:
             await self._users.retry_denied(authorize)
-            if not self._accounts.of(self._principal).try_admit():
+            if not self._try_admit():
                 await self._accounts.of(self._principal).admit()
                 await authorize()  # The permission may have been revoked meanwhile.
-            self._stream.request(request, self._accounts.of(self._principal))
+            self._execute(request, self._principal)
         except EtcdError as error:
             self._reject(request, error)
         self._auth_task = None

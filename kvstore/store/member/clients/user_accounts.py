@@ -86,8 +86,17 @@ class UserAccount:
 
     async def admit(self) -> None:
         """Counts a request and waits until it may run. Raises TOO_MANY_REQUESTS."""
+        wait_s, error = self.reserve()
+        if wait_s:
+            await asyncio.sleep(wait_s)
+        if error is not None:
+            raise error
+
+    def reserve(self) -> tuple[float, EtcdError | None]:
+        """Like `admit`, but leaves the wait to the caller. Returns its duration, and the error with
+        which the request must then fail, if any."""
         if self.try_admit():
-            return
+            return 0.0, None
         self.requests += 1
         now = self._accounts.clock()
         waits = [each.wait_s(now) for each in self.allowances]
@@ -95,21 +104,27 @@ class UserAccount:
         if wait_s > WAIT_MAX_S:
             self.rejected += 1
             self._accounts.rejected += 1
-            error = _rate_error(self.allowances[waits.index(wait_s)])
-            await asyncio.sleep(WAIT_MAX_S)
-            raise error
+            return WAIT_MAX_S, _rate_error(self.allowances[waits.index(wait_s)])
         self.delayed += 1
         self._accounts.delayed += 1
         for allowance in self.allowances:
             allowance.take(now)
-        await asyncio.sleep(wait_s)
+        return wait_s, None
 
     def add_watch(self) -> None:
         """Counts a watch until `remove_watch`. Raises EtcdError if that would exceed a quota."""
+        self.check_watch()
+        self.count_watch()
+
+    def check_watch(self) -> None:
+        """Raises EtcdError if another watch would exceed a quota."""
         for allowance in self.allowances:
             limit = allowance.limits.watches
             if limit != UNLIMITED and allowance.watches >= limit:
                 raise exceeded(allowance.subject, "watches", allowance.watches, limit)
+
+    def count_watch(self) -> None:
+        """Like `add_watch`, for a watch that no quota may reject."""
         self.watches += 1
         for allowance in self.allowances:
             allowance.watches += 1
