@@ -315,7 +315,9 @@ class Logins:
     async def _verify(self, name: str, password: str, peer: str) -> Principal | None:
         CURRENT.set(AuditedRequest(auditing.API, peer, _OPERATION, LOGIN))
         try:
-            token = await self._access.log_in(name, password, CallerInfo({}, peer, None))
+            token = await self._access.log_in(
+                name, password, CallerInfo({}, peer, None, is_counted=True)
+            )
         except EtcdError as error:
             if error not in (AUTH_FAILED, NO_PASSWORD_USER):
                 raise

@@ -84,6 +84,18 @@ class Client(Protocol):
     def resume_reading(self) -> None: ...
 
 
+class Throttled:
+    """Takes the place of a queued request that exceeds a rate limit, until it is due."""
+
+    __slots__ = ("due_at", "error", "request")
+
+    def __init__(self, request: Request, due_at: float, error: EtcdError | None) -> None:
+        self.request = request
+        self.due_at = due_at
+        self.error = error
+        """Set if the request then fails."""
+
+
 class Pipeline(ABC):
     """Queues requests and executes them in steps, one step at a time."""
 
@@ -132,7 +144,7 @@ class Pipeline(ABC):
             return
         self.active = True
         self._is_alone = not self._queue
-        self._queue.append((xid, request, size, monotonic()))
+        self._queue.append((xid, self._throttle(request) or request, size, monotonic()))
         self.queued_bytes += size
         full = len(self._queue) >= MAX_QUEUED_REQUESTS or self.queued_bytes >= MAX_QUEUED_BYTES
         if full and not self._reading_paused:
@@ -249,6 +261,10 @@ class Pipeline(ABC):
     # ---- steps -----------------------------------------------------------------------------
 
     @abstractmethod
+    def _throttle(self, request: Request) -> Throttled | None:
+        """Counts a request that has arrived. Returns None unless it exceeds a rate limit."""
+
+    @abstractmethod
     def _step(self) -> None:
         """Responds to the oldest request, or sets `_busy` and calls `_complete` later."""
 
@@ -272,6 +288,8 @@ class Pipeline(ABC):
         _, request, size, received_at = self._queue.popleft()
         self.queued_bytes -= size
         if (took_s := monotonic() - received_at) > self.client.slow_s:
+            if type(request) is Throttled:
+                request = request.request
             self.client.log_slow(request, took_s, size, None if response is None else len(response))
         if response is None:
             return

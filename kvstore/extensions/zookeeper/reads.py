@@ -44,7 +44,10 @@ class Reader(Protocol):
         """Returns an ACL without the password hashes of other kvstore users."""
 
     def watch(self, path: str, mode: int) -> None:
-        """Adds a watch."""
+        """Adds a watch. Raises ZnodeError if that would exceed a quota."""
+
+    def restore_watch(self, path: str, mode: int) -> None:
+        """Adds a watch that the client believes it has, whatever its quota."""
 
     def unwatch(self, path: str, modes: int, remove: bool) -> bool:
         """Returns whether there is a watch with one of `modes`, and with `remove` removes it."""
@@ -172,19 +175,19 @@ def _set_watches(reader: Reader, tree: TreeView, request: messages.SetWatches) -
             elif (node.stat.mzxid if mode == DATA else node.stat.pzxid) > request.zxid:
                 trigger(changed, path, node)
             else:
-                reader.watch(path, mode)
+                reader.restore_watch(path, mode)
 
     restore(request.data, DATA, EventType.DATA_CHANGED)
     for path in request.exist:
         if (node := tree.get(path)) is None:
-            reader.watch(path, DATA)
+            reader.restore_watch(path, DATA)
         else:
             trigger(EventType.CREATED, path, node)
     restore(request.child, CHILDREN, EventType.CHILDREN_CHANGED)
     for path in request.persistent:
-        reader.watch(path, PERSISTENT)
+        reader.restore_watch(path, PERSISTENT)
     for path in request.recursive:
-        reader.watch(path, RECURSIVE)
+        reader.restore_watch(path, RECURSIVE)
     return b""
 
 

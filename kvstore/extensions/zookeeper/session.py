@@ -11,6 +11,10 @@ A client can log in only after the handshake, and some send requests first. Unti
 connection is served as one without permissions. If it resumes a session, it renews nothing until
 then, so that a client whose access was revoked loses its session. Because the client believes that
 it holds the session, the connection closes before the lease can expire.
+
+A request that exceeds a rate limit gets its turn or its rejection when it arrives, and keeps its
+position in the queue. However many are pipelined, the limit therefore delays a ping or a deletion
+by no more than one request's wait.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ import math
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from itertools import islice
+from itertools import count, islice
 from typing import Any, Final, Protocol
 
 from kvstore.api.context import ExtensionContext
@@ -36,12 +40,14 @@ from kvstore.errors import (
     USER_EMPTY,
     EtcdError,
     detach,
+    is_over_quota,
 )
 from kvstore.extensions.zookeeper import jute
 from kvstore.extensions.zookeeper.flags import ZooKeeperSettings
 from kvstore.extensions.zookeeper.identities import SaslError, SaslExchange, digest_id
 from kvstore.extensions.zookeeper.messages import (
     AddAuth,
+    CheckWatches,
     CloseSession,
     ConnectRequest,
     GetChildren,
@@ -56,7 +62,7 @@ from kvstore.extensions.zookeeper.messages import (
     WhoAmI,
     Write,
 )
-from kvstore.extensions.zookeeper.pipeline import Client, Pipeline
+from kvstore.extensions.zookeeper.pipeline import Client, Pipeline, Throttled
 from kvstore.extensions.zookeeper.reads import (
     READS,
     SCANS,
@@ -67,6 +73,7 @@ from kvstore.extensions.zookeeper.reads import (
 from kvstore.extensions.zookeeper.reaper import Reaper
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.extensions.zookeeper.watches import CHILDREN, WatchTable
+from kvstore.frontends.grpc.user_limits import UserLimits
 from kvstore.store.member.limits import SLICE_S
 from kvstore.store.statemachine.auth.principal import MEMBER
 from kvstore.store.statemachine.auth.state import AuthState
@@ -116,6 +123,10 @@ _LOGIN_MARGIN_S: Final = 0.25
 """How long before its lease ends a connection without a login is due to close. It exceeds the
 interval at which the server checks."""
 
+_SESSION_REQUESTS: Final[frozenset[type]] = frozenset(
+    (Ping, CloseSession, AddAuth, Sasl, SetWatches)
+)
+_DELETING_OPCODES: Final = frozenset((OpCode.DELETE, OpCode.CHECK))
 _REJECTIONS: Final = {
     NO_SPACE.message: Code.QUOTA_EXCEEDED,
     DISK_SPACE_LOW.message: Code.QUOTA_EXCEEDED,
@@ -124,6 +135,7 @@ _REJECTIONS: Final = {
     USER_EMPTY.message: Code.NO_AUTH,
 }
 """The store's errors that a client receives as a response. Any other closes the connection."""
+_connection_numbers: Final = count(1)
 
 
 class WritePolicy(Protocol):
@@ -156,6 +168,16 @@ def _secret(password: bytes) -> bytes:
 
 def _operations(request: Any) -> Sequence[Operation]:
     return (request.operation,) if type(request) is Write else request.operations
+
+
+def _is_essential(request: Any) -> bool:
+    """Returns whether no rate limit applies, because a request deletes or maintains the session."""
+    kind = type(request)
+    if kind is Write:
+        return bool(request.opcode == OpCode.DELETE)
+    if kind is Multi:
+        return OpCode.DELETE in request.opcodes and _DELETING_OPCODES.issuperset(request.opcodes)
+    return kind in _SESSION_REQUESTS or (kind is CheckWatches and bool(request.remove))
 
 
 def _has_x509_acl(operations: Sequence[Operation], tree: TreeView) -> Job[bool]:
@@ -200,6 +222,8 @@ class Session(Pipeline):
         """When a resumed connection must close, unless it has renewed the lease."""
         self._takeover = b""
         """The command that opens or moves the session."""
+        self._peer = f"zookeeper:{client.address}:{next(_connection_numbers)}"
+        """The name under which a client without a user gets its share of the member's work."""
 
     # ---- called by the transport -----------------------------------------------------------
 
@@ -259,8 +283,26 @@ class Session(Pipeline):
     # ---- watches ---------------------------------------------------------------------------
 
     def watch(self, path: str, mode: int) -> None:
-        """Adds a watch."""
-        if not (self.closed or self._host.watches.add(self, path, mode, self.client.address)):
+        """Adds a watch. Raises ZnodeError if that would exceed a quota."""
+        if not self._may_watch(path):
+            raise ZnodeError(Code.QUOTA_EXCEEDED)
+        self.restore_watch(path, mode)
+
+    def _may_watch(self, path: str) -> bool:
+        """Returns whether the user's quota admits a watch. If not, logs the reason."""
+        if not self._host.watches.modes(self, path):
+            try:
+                self._limits().check_watch()
+            except EtcdError as error:
+                self.client.warn(f"watch rejected: {error.explanation}")
+                return False
+        return True
+
+    def restore_watch(self, path: str, mode: int) -> None:
+        """Adds a watch that the client believes it has. No quota rejects it, because the client
+        could not learn that it will miss events."""
+        watches, address = self._host.watches, self.client.address
+        if not (self.closed or watches.add(self, path, mode, address, self._limits())):
             self.close(
                 f"too many watches on this member (limit {MEMORY.state.limit_bytes} bytes); remove "
                 "unused ones, or raise --max-client-memory-bytes",
@@ -389,7 +431,10 @@ class Session(Pipeline):
         began = self._member.clock()
 
         def done(result: ApplyResult | None, error: EtcdError | None) -> None:
-            if result is None or read_outcome(result.body).code:
+            if error is not None and is_over_quota(error):
+                self.client.warn(f"session rejected: {error.explanation}")
+                self._complete(self._reject_without_lease if self.timeout_ms else then)
+            elif result is None or read_outcome(result.body).code:
                 self.close(f"cannot open the session: {error or 'it has expired'}")
             elif not self.closed:
                 if (previous := self._host.sessions.get(self.id)) is not None:
@@ -399,13 +444,52 @@ class Session(Pipeline):
                 self._complete(then)
 
         def propose() -> None:
-            self._store.propose(CommandKind.ZNODES, self._takeover, done, self.client.principal)
+            self._store.propose(
+                CommandKind.ZNODES, self._takeover, done, self.client.principal, peer=self._peer
+            )
 
         self._busy = True
         if self._resumes:
             self._spawn(self._renew(propose))
         else:
             propose()
+
+    def _reject_without_lease(self) -> None:
+        """Fails the oldest request of a session that exceeds a quota on leases. The handshake has
+        no error for that, and usually precedes the login. The next request tries again."""
+        kind = type(self._queue[0][1]) if self._queue else None
+        if kind is CloseSession:
+            self._close_session()
+        elif kind is not None and kind is not AddAuth and kind is not Throttled:
+            self._respond(Code.OK if kind is Ping else Code.QUOTA_EXCEEDED)
+
+    # ---- the rate limit --------------------------------------------------------------------
+
+    def _limits(self) -> UserLimits:
+        return self._access.limits_of(self.client.principal)
+
+    def _throttle(self, request: Request) -> Throttled | None:
+        if _is_essential(request):
+            self._limits().count(self._peer)
+            return None
+        wait_s, error = self._limits().reserve(self._peer)
+        return Throttled(request, self._member.clock() + wait_s, error) if wait_s else None
+
+    async def _wait_until_due(self, throttled: Throttled) -> None:
+        await asyncio.sleep(throttled.due_at - self._member.clock())
+        throttled.due_at = -math.inf  # A timer can fire slightly early.
+        self._continue()
+
+    def _end_throttling(self, throttled: Throttled) -> None:
+        """Lets the oldest request run, or rejects it."""
+        xid, _, size, received_at = self._queue[0]
+        request = throttled.request
+        self._queue[0] = xid, request, size, received_at
+        if throttled.error is not None:
+            self.client.warn(f"request rejected: {throttled.error.explanation}")
+            if type(request) is Write or type(request) is Multi:
+                self._audit([request], [Outcome(Code.THROTTLED, [])])
+            self._respond(Code.THROTTLED)
 
     # ---- the lease -------------------------------------------------------------------------
 
@@ -435,7 +519,7 @@ class Session(Pipeline):
     def _step(self) -> None:
         request = self._queue[0][1]
         kind, client = type(request), self.client
-        if not self.epoch and self._may_hold_session() and kind is not AddAuth:
+        if not self.epoch and self._may_hold_session() and kind not in (AddAuth, Throttled):
             self._take_over(lambda: None)
         elif (
             self.is_overdue(self._member.clock())
@@ -445,6 +529,11 @@ class Session(Pipeline):
         ):
             # The client would conclude from a response that it has another timeout.
             self._spawn(self._renew(self._continue))
+        elif kind is Throttled:
+            if request.due_at > self._member.clock():
+                self._spawn(self._wait_until_due(request))
+            else:
+                self._end_throttling(request)
         elif kind is AddAuth:
             self._spawn(self._add_auth(request))
         elif kind is Sasl:
@@ -582,9 +671,12 @@ class Session(Pipeline):
 
         self._ordering = self._scanning = True
         code, body, zxid = await self._tree.scan(job, copies=_RESULT_COPIES)
+        is_watched = type(request) is GetChildren and request.watch and not code
+        if is_watched and not self._may_watch(request.path):
+            is_watched, code, body = False, int(Code.QUOTA_EXCEEDED), b""
 
         def set_watch() -> None:
-            if type(request) is GetChildren and request.watch and not (code or self.closed):
+            if is_watched and not self.closed:
                 self._watch_children(request.path, zxid)
 
         self._audit_denial(code, zxid)
@@ -599,26 +691,26 @@ class Session(Pipeline):
         elif node.stat.pzxid > zxid:
             self.notify(jute.event(EventType.CHILDREN_CHANGED, path))
         else:
-            self.watch(path, CHILDREN)
+            self.restore_watch(path, CHILDREN)
 
     def _write(self) -> Job[None]:
         self._busy = True
         writes: list[Request] = []
         batch: list[Sequence[Operation]] = []
-        total_bytes = count = cost = 0
+        total_bytes = total_operations = cost = 0
         for _, request, size, _ in list(islice(self._queue, MAX_STEP_REQUESTS)):
             total_bytes += size
             if type(request) is not Write and type(request) is not Multi:
                 break
             # Only the last write of an entry is stored in slices.
-            if writes and (total_bytes > self._step_bytes or count >= MAX_STEP_REQUESTS):
+            if writes and (total_bytes > self._step_bytes or total_operations >= MAX_STEP_REQUESTS):
                 break
             if self.client.principal and (yield from self._is_forbidden(request)):
                 if writes:
                     break
                 self._spawn(self._deny_write(request))
                 return
-            count += len(operations := _operations(request))
+            total_operations += len(operations := _operations(request))
             own_cost = 0
             for at in range(0, len(operations), _SLICE_OPERATIONS):
                 if at:
@@ -670,7 +762,9 @@ class Session(Pipeline):
         if not self.closed:
             self._ordering = True
             done = partial(self._applied, writes)
-            store.propose(CommandKind.ZNODES, payload, done, self.client.principal, estimate)
+            store.propose(
+                CommandKind.ZNODES, payload, done, self.client.principal, estimate, self._peer
+            )
 
     def _applied(
         self, writes: list[Request], result: ApplyResult | None, error: EtcdError | None

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Final
 
 from kvstore.base.memory import MEMORY, Reservation
+from kvstore.frontends.grpc.user_limits import UserLimits
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.znodes.paths import parent_of
 from kvstore.store.statemachine.znodes.types import EventType
@@ -33,7 +34,7 @@ _TRIGGERED: Final = {
 }
 _ONE_SHOT: Final = CHILDREN | DATA
 _SLICE_WATCHES: Final = 2048
-_WATCH_OVERHEAD_BYTES: Final = 300
+_WATCH_OVERHEAD_BYTES: Final = 360
 """The approximate memory that a watch uses in addition to its path."""
 
 
@@ -44,7 +45,8 @@ class WatchTable[W: Hashable]:
         self.count = 0
         """The number of (watcher, path) pairs."""
         self._by_path: dict[str, dict[W, int]] = {}
-        self._by_watcher: dict[W, set[str]] = {}
+        self._by_watcher: dict[W, dict[str, Callable[[], None]]] = {}
+        """The watched paths, each with the function that stops counting it for its user."""
         self._reservations: dict[W, Reservation] = {}
         self._recursive = 0
 
@@ -53,9 +55,9 @@ class WatchTable[W: Hashable]:
         watchers = self._by_path.get(path)
         return watchers.get(watcher, 0) if watchers else 0
 
-    def add(self, watcher: W, path: str, mode: int, client: str = "") -> bool:
-        """Adds a watch for a client's address. Returns False if the member has no memory for it.
-        Idempotent."""
+    def add(self, watcher: W, path: str, mode: int, client: str, limits: UserLimits) -> bool:
+        """Adds a watch for a client's address, and counts it for the client's user. Returns False
+        if the member has no memory for it. Idempotent."""
         before = self.modes(watcher, path)
         if before & mode == mode:
             return True
@@ -70,7 +72,7 @@ class WatchTable[W: Hashable]:
         self._recursive += bool(mode & ~before & RECURSIVE)
         if not before:
             self.count += 1
-            self._by_watcher.setdefault(watcher, set()).add(path)
+            self._by_watcher.setdefault(watcher, {})[path] = limits.count_watch()
         return True
 
     def remove(self, watcher: W, path: str, modes: int) -> None:
@@ -87,7 +89,8 @@ class WatchTable[W: Hashable]:
         if not watchers:
             del self._by_path[path]
         self.count -= 1
-        self._by_watcher[watcher].remove(path)
+        remove_watch = self._by_watcher[watcher].pop(path)
+        remove_watch()
         self._reservations[watcher].charge(-len(path) - _WATCH_OVERHEAD_BYTES)
 
     def remove_watcher(self, watcher: W) -> Job[None]:

@@ -103,10 +103,12 @@ class Bridge:
         """After a failure, leaves the work scheduled for the supervisor's next attempt."""
         await self._registry.wait_ready()
         while True:
+            self._registrar.retry_over_quota()
             while not reconciler.wakeup.is_set():
                 await wait_event(reconciler.wakeup, _POLL_S)
                 self._current_permissions()
                 self._publisher.check_names()
+                self._registrar.retry_over_quota()
             if not self._member.is_leader:
                 await asyncio.sleep(_FOLLOWER_DELAY_S)
             reconciler.wakeup.clear()

@@ -22,7 +22,7 @@ from kvstore.extensions.zookeeper.bridge.nodes import (
     take,
 )
 from kvstore.extensions.zookeeper.model import DUBBO_PATH, from_node, is_instance_path
-from kvstore.model.fields import InstanceName
+from kvstore.model.fields import InstanceName, ServiceName
 from kvstore.model.instances import Instance, encode, ports_in_order
 from kvstore.model.names import ValidationError, instance_key
 from kvstore.model.registration import after_register
@@ -34,6 +34,7 @@ from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchFailure
 from kvstore.store.statemachine.znodes.types import Znode
 
 _LOG = logging.getLogger(__name__)
+_QUOTA_RETRY_S: Final = 2.0
 _FIELD: Final = "zookeeper_tree"
 _FIELD_BYTES: Final = f'"{_FIELD}"'.encode()
 _NODE_DELETED: Final = deregistered("its ZooKeeper node was deleted, or its session ended").line
@@ -53,6 +54,21 @@ class Registrar(Reconciler):
         """The valid nodes by instance and path. Several nodes can describe one instance."""
         self._logged: set[str] = set()
         """The paths whose current problem has been logged."""
+        self._over_quota: dict[ServiceName, set[InstanceName]] = {}
+        """The instances that a quota has rejected, and that are not scheduled."""
+        self._retry_at = 0.0
+
+    def retry_over_quota(self) -> None:
+        """Schedules one rejected instance of each service at intervals. If a quota admits that one,
+        the others follow."""
+        if not self._over_quota or (now := self._context.member.clock()) < self._retry_at:
+            return
+        self._retry_at = now + _QUOTA_RETRY_S
+        for service, names in list(self._over_quota.items()):
+            self._dirty_names.add(names.pop())
+            if not names:
+                del self._over_quota[service]
+        self.wakeup.set()
 
     def owns(self, entry: CatalogEntry) -> bool:
         """Returns whether this bridge registered the instance."""
@@ -83,7 +99,7 @@ class Registrar(Reconciler):
         paths = set(self._dirty_paths)
         while paths:
             await self._read(take(paths))
-        items: list[BatchItem] = []
+        items: list[tuple[InstanceName, BatchItem]] = []
         names = set(self._dirty_names)
         while names:
             for name in take(names):
@@ -92,13 +108,13 @@ class Registrar(Reconciler):
                     # Another member may have registered it for a node that is still unknown here.
                     self.wakeup.set()
                 elif (item := self._change(name, entry)) is not None:
-                    items.append(item)
+                    items.append((name, item))
                 else:
                     self._dirty_names.discard(name)
             await asyncio.sleep(0)
         # Deletions are separate and first, because a full store rejects a batch with a put.
-        await self._submit([each for each in items if not each.value])
-        await self._submit([each for each in items if each.value])
+        await self._submit([(name, item) for name, item in items if not item.value])
+        await self._submit([(name, item) for name, item in items if item.value])
 
     async def _read(self, paths: list[str]) -> None:
         self._dirty_paths.difference_update(paths)
@@ -113,11 +129,18 @@ class Registrar(Reconciler):
                 del self._requested[name][path]
                 if not self._requested[name]:
                     del self._requested[name]
+                    self._forget_rejection(name)
             if (instance := self._parse(path, nodes[path])) is not None:
                 self._names[path] = instance.name
                 self._requested.setdefault(instance.name, {})[path] = instance
                 self._dirty_names.add(instance.name)
         await asyncio.sleep(0)
+
+    def _forget_rejection(self, name: InstanceName) -> None:
+        if (names := self._over_quota.get(name.of)) is not None:
+            names.discard(name)
+            if not names:
+                del self._over_quota[name.of]
 
     def _parse(self, path: str, node: Znode | None) -> Instance | None:
         if node is None or is_published(node):
@@ -173,18 +196,26 @@ class Registrar(Reconciler):
         expected = ABSENT if entry is None else entry.revision
         return BatchItem(key, expected, BatchAction.PUT_KEEP, value, reason=after.reason.line)
 
-    async def _submit(self, items: list[BatchItem]) -> None:
-        """The names stay dirty, so the next pass verifies the result or resolves a conflict."""
+    async def _submit(self, items: list[tuple[InstanceName, BatchItem]]) -> None:
+        """The names stay dirty, so the next pass verifies the result or resolves a conflict. Those
+        that exceed a quota are set aside."""
         while items:
-            batch: list[BatchItem] = []
+            batch: list[tuple[InstanceName, BatchItem]] = []
             size = 0
             while items and len(batch) < WRITE_BATCH_ITEMS and size < BATCH_BYTES:
                 batch.append(items.pop())
-                size += len(batch[-1].value)
+                size += len(batch[-1][1].value)
             self.wakeup.set()
-            result = await self._context.store.write_batch(batch, MEMBER)
-            if any(each.failure == BatchFailure.NO_SPACE for each in result.outcomes):
-                raise NO_SPACE
+            result = await self._context.store.write_batch([item for _, item in batch], MEMBER)
+            for (name, item), outcome in zip(batch, result.outcomes, strict=True):
+                if outcome.failure == BatchFailure.NO_SPACE:
+                    raise NO_SPACE
+                if outcome.failure == BatchFailure.OVER_QUOTA:
+                    self._dirty_names.discard(name)
+                    self._over_quota.setdefault(name.of, set()).add(name)
+                    self._log_once(min(self._requested[name]), outcome.message)
+                elif outcome.failure == BatchFailure.NONE and item.expected_mod == ABSENT:
+                    self._dirty_names.update(self._over_quota.pop(name.of, ()))
 
     def _log_once(self, path: str, problem: str) -> None:
         if path not in self._logged:
