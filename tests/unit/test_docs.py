@@ -91,7 +91,7 @@ FOREIGN_CLASSES = {
     "OutputMaxSize",
     # ZooKeeper's errors.
     *("AuthFailed", "BadArguments", "ConnectionLoss", "InvalidACL", "MarshallingError", "NoAuth"),
-    *("QuotaExceeded", "ReconfigDisabled", "SessionClosedRequireAuth"),
+    *("QuotaExceeded", "ReconfigDisabled", "SessionClosedRequireAuth", "ThrottledOp"),
 }
 FOREIGN_FLAGS = {
     *("--force-reinstall", "--no-deps"),  # pip
