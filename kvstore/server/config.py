@@ -83,6 +83,8 @@ class ServerConfig:
     metrics_urls: tuple[ListenUrl, ...]
     extensive_metrics: bool
     """Whether gRPC latency histograms are exported."""
+    metrics_with_names: bool
+    """Whether usage metrics have names although authentication is enabled."""
     slow_request_s: float
     client_memory_bytes: int
     grpc: GrpcConfig
@@ -177,6 +179,7 @@ def build_config(settings: Settings) -> ServerConfig:
         json_api=settings.flag("enable-grpc-gateway"),
         metrics_urls=metrics_urls,
         extensive_metrics=metrics == "extensive",
+        metrics_with_names=settings.flag("metrics-with-names"),
         slow_request_s=settings.seconds("warning-unary-request-duration") or 0.3,  # as in etcd
         grpc=_grpc_config(settings),
         dns=dns,

@@ -292,7 +292,9 @@ class _Server:
         registry.start()
         self._api = api = build_api(self.member, registry.service, config.logins, cipher)
         self._metrics.registry.register(CatalogCollector(registry.catalog))
-        self._metrics.registry.register(UsageCollector(self.member, registry.service.usage))
+        self._metrics.registry.register(
+            UsageCollector(self.member, registry.service.usage, config.metrics_with_names)
+        )
         parts = ServerParts(
             config, self.member, registry, api, self._metrics, ports, self._tls_acceptor
         )

@@ -413,6 +413,14 @@ _OBSERVABILITY = (
         "basic",
         "Level of detail of metrics: `basic`, or `extensive` to add gRPC latency histograms.",
     ),
+    implemented(
+        "metrics-with-names",
+        BOOL,
+        "false",
+        "Label usage metrics with the names of users, roles, namespaces and prefixes even while "
+        "authentication is enabled. Anyone who can reach /metrics can then read them.",
+        is_extension=True,
+    ),
     ignored(
         "enable-pprof",
         BOOL,

@@ -3,6 +3,9 @@
 A cluster may have thousands of users and namespaces. For each kind of subject and of resource, only
 those that use the most and those that are closest to their limit are exported, so an alert on a
 limit misses none of the worst.
+
+Scrapes are anonymous. With authentication, the names are therefore replaced by ranks, unless the
+operator has made them public.
 """
 
 from __future__ import annotations
@@ -50,8 +53,9 @@ _RESOURCES: Final = (
 class UsageCollector(Collector):
     """Exports the stored usage and the leases of the cluster, and this member's activity."""
 
-    def __init__(self, member: Member, reports: UsageReports) -> None:
+    def __init__(self, member: Member, reports: UsageReports, names_are_public: bool) -> None:
         self._member = member
+        self._names_are_public = names_are_public
         self._reports = reports
         self._counted: dict[bytes, Usage] = {}
         self._was_scraped = asyncio.Event()
@@ -83,8 +87,10 @@ class UsageCollector(Collector):
             "kvstore_usage", "What a prefix, namespace, user or role uses.", labels=_LABELS
         )
         limits = GaugeMetricFamily("kvstore_usage_limit", "The quota for it.", labels=_LABELS)
+        shows_names = self._names_are_public or not machine.auth.enabled
         for kind in SubjectKind:
-            _add_samples(kind, [row for row in rows if row.subject.kind == kind], used, limits)
+            of_kind = [row for row in rows if row.subject.kind == kind]
+            _add_samples(kind, of_kind, used, limits, shows_names)
         yield used
         yield limits
         yield by_label(
@@ -102,7 +108,11 @@ class UsageCollector(Collector):
 
 
 def _add_samples(
-    kind: SubjectKind, rows: list[UsageRow], used: GaugeMetricFamily, limits: GaugeMetricFamily
+    kind: SubjectKind,
+    rows: list[UsageRow],
+    used: GaugeMetricFamily,
+    limits: GaugeMetricFamily,
+    shows_names: bool,
 ) -> None:
     for position, resource in enumerate(_RESOURCES):
         has_keys = kind in (SubjectKind.PREFIX, SubjectKind.NAMESPACE)
@@ -111,8 +121,11 @@ def _add_samples(
         samples = [(resource.used(row), row.limits[position], row.subject.name) for row in rows]
         limited = [each for each in samples if each[1] != UNLIMITED]
         fullest = nlargest(SUBJECTS_MAX, limited, key=lambda each: each[0] / max(each[1], 1))
-        for amount, limit, name in sorted({*nlargest(SUBJECTS_MAX, samples), *fullest}):
-            labels = kind.name.lower(), name.decode(errors="backslashreplace"), resource.name
+        # The fullest come first, so that an alert keeps its rank while others change.
+        ranked = dict.fromkeys([*fullest, *nlargest(SUBJECTS_MAX, samples)])
+        for rank, (amount, limit, name) in enumerate(ranked, 1):
+            shown = name.decode(errors="backslashreplace") if shows_names else f"#{rank}"
+            labels = kind.name.lower(), shown, resource.name
             used.add_metric(labels, amount)
             if limit != UNLIMITED:
                 limits.add_metric(labels, limit)

@@ -170,16 +170,31 @@ def test_invalid_quota_is_explained(teams, command, code, message):
     assert message in teams.cli("root", f"quota {command}", code=code)
 
 
-def test_metrics_name_a_bounded_number_of_subjects_including_the_fullest(teams):
+def test_metrics_rank_a_bounded_number_of_subjects_including_the_fullest(teams):
     for number in range(3 * SUBJECTS_MAX):
         teams.root.put(f"/many/{number}/", bytes(number))
         teams.root.call(quotas.set_quota(prefix=f"/many/{number}/", bytes=1_000 if number else 8))
-    with urllib.request.urlopen(f"{teams.cluster.servers[0].http}/metrics") as response:
-        text = response.read().decode()
-    limits = dict(re.findall(r'kvstore_usage_limit.*name="(/many.*)",resource="bytes". (.*)', text))
+    text = metrics_of(teams.cluster)
+    limits = re.findall(r'kvstore_usage_limit.kind="prefix",name=".*",resource="bytes"', text)
     assert SUBJECTS_MAX <= len(limits) <= 2 * SUBJECTS_MAX
-    assert limits["/many/0/"] == "8"
-    assert 'kvstore_usage{kind="prefix",name="/many/0/",resource="bytes"} 8\n' in text
+    assert re.search(r'kvstore_usage_limit.kind="prefix",name="#\d",resource="bytes". 8\n', text)
+    assert not re.search(r'/many/|team-|"root"', text)
+
+
+@pytest.mark.parametrize("flags", [(), ("--metrics-with-names",)])
+def test_metrics_have_names_without_authentication_or_on_request(tmp_path, flags):
+    sample = 'kvstore_usage{kind="prefix",name="/jobs/",resource="keys"} 0\n'
+    with make_cluster(tmp_path, extra=flags) as cluster, ExitStack() as stack:
+        with Client(cluster.endpoints) as client:
+            client.call(quotas.set_quota(prefix="/jobs/", keys=1))
+        assert sample in metrics_of(cluster)
+        Teams(cluster, stack)
+        assert (sample in metrics_of(cluster)) == bool(flags)
+
+
+def metrics_of(cluster):
+    with urllib.request.urlopen(f"{cluster.servers[0].http}/metrics") as response:
+        return response.read().decode()
 
 
 def test_user_rotates_its_own_token_until_that_expires(teams):

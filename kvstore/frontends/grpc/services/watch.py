@@ -94,7 +94,7 @@ class _WatchSession:
             self._authenticate(request)
         else:
             if not self._writer.is_counted:
-                self._accounts.anonymous.count()
+                self._accounts.of(self._principal).count()
             self._execute(request, None)
 
     def _try_admit(self) -> bool:

@@ -15,8 +15,8 @@ import lmdb
 import pytest
 
 from kvstore.store.storage.errors import StoreCorruptError
-from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.limits import MAP_BYTES_MIN
+from kvstore.store.storage.lmdb.store import LmdbStore
 from kvstore.store.storage.store import TableSpec
 
 TABLES = (TableSpec("plain"),)
