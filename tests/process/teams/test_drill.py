@@ -308,3 +308,28 @@ def test_heartbeat_streams_count_for_their_user(member: SharedMember, root: Clie
         assert len(list(beat(iter([b""] * 3), metadata=[("token", user.token)], timeout=30))) == 3
     (row,) = root.call(quotas.usage(user="beating"))
     assert row.used["rate"] > 0
+
+
+def test_zookeepers_bridge_observes_keys_and_bytes(drill: Drill, member: SharedMember) -> None:
+    def node(**fields: Any) -> bytes:
+        return json.dumps({"address": "10.0.0.1", "port": 80, **fields}).encode()
+
+    def routable() -> list[bool]:
+        return [each.routable for each in drill.root.registry.get_instances("sized").instances]
+
+    api, space = drill.open(apis.ZooKeeper), {"prefix": "/kvstore/services/default/sized/"}
+    drill.limit(space, keys=1)
+    api.call(zk.create("/services/sized"))
+    api.call(zk.create("/services/sized/first", node()))
+    until(routable)
+    api.call(zk.create("/services/sized/second", node()))
+    until(lambda: "uses 1 of 1 keys" in member.server.log(), "the warning")
+    api.delete("services/sized/second")
+
+    size = int(drill.usage(space).used["bytes"])
+    drill.limit(space, bytes=size)
+    api.call(zk.set_data("/services/sized/first", node(address="a-longer-name.example.com")))
+    until(lambda: f"uses {size} of {size} bytes" in member.server.log(), "the warning")
+    assert routable() == [True]
+    api.call(zk.set_data("/services/sized/first", node(enabled=False)))
+    until(lambda: routable() == [False], "the new status")

@@ -29,7 +29,7 @@ from kvstore.model.registration import after_register
 from kvstore.registry.catalog_entries import CatalogEntry, Delta
 from kvstore.registry.lifecycle import deregistered
 from kvstore.registry.limits import WRITE_BATCH_ITEMS
-from kvstore.store.statemachine.auth.principal import MEMBER
+from kvstore.store.statemachine.auth.principal import MEMBER, MEMBER_FOR_CLIENT, Principal
 from kvstore.store.statemachine.command import ABSENT, BatchAction, BatchFailure, BatchItem
 from kvstore.store.statemachine.znodes.types import Znode
 
@@ -38,6 +38,14 @@ _QUOTA_RETRY_S: Final = 2.0
 _FIELD: Final = "zookeeper_tree"
 _FIELD_BYTES: Final = f'"{_FIELD}"'.encode()
 _NODE_DELETED: Final = deregistered("its ZooKeeper node was deleted, or its session ended").line
+
+
+def _changes_status(entry: CatalogEntry | None, put: BatchItem) -> bool:
+    """Returns whether a put changes the status that an existing instance reports."""
+    if entry is None or entry.instance is None:
+        return False
+    after = CatalogEntry(entry.name, put.value, entry.revision, entry.lease, entry.created)
+    return after.valid_instance.reported is not entry.instance.reported
 
 
 class Registrar(Reconciler):
@@ -99,7 +107,9 @@ class Registrar(Reconciler):
         paths = set(self._dirty_paths)
         while paths:
             await self._read(take(paths))
-        items: list[tuple[InstanceName, BatchItem]] = []
+        deletions: list[tuple[InstanceName, BatchItem]] = []
+        status_changes: list[tuple[InstanceName, BatchItem]] = []
+        registrations: list[tuple[InstanceName, BatchItem]] = []
         names = set(self._dirty_names)
         while names:
             for name in take(names):
@@ -107,14 +117,19 @@ class Registrar(Reconciler):
                 if entry is not None and entry.revision > revision:
                     # Another member may have registered it for a node that is still unknown here.
                     self.wakeup.set()
-                elif (item := self._change(name, entry)) is not None:
-                    items.append((name, item))
-                else:
+                elif (item := self._change(name, entry)) is None:
                     self._dirty_names.discard(name)
+                elif not item.value:
+                    deletions.append((name, item))
+                elif _changes_status(entry, item):
+                    status_changes.append((name, item))
+                else:
+                    registrations.append((name, item))
             await asyncio.sleep(0)
         # Deletions are separate and first, because a full store rejects a batch with a put.
-        await self._submit([(name, item) for name, item in items if not item.value])
-        await self._submit([(name, item) for name, item in items if item.value])
+        await self._submit(deletions, MEMBER)
+        await self._submit(status_changes, MEMBER)  # No quota may keep an instance routable.
+        await self._submit(registrations, MEMBER_FOR_CLIENT)
 
     async def _read(self, paths: list[str]) -> None:
         self._dirty_paths.difference_update(paths)
@@ -196,7 +211,9 @@ class Registrar(Reconciler):
         expected = ABSENT if entry is None else entry.revision
         return BatchItem(key, expected, BatchAction.PUT_KEEP, value, reason=after.reason.line)
 
-    async def _submit(self, items: list[tuple[InstanceName, BatchItem]]) -> None:
+    async def _submit(
+        self, items: list[tuple[InstanceName, BatchItem]], principal: Principal
+    ) -> None:
         """The names stay dirty, so the next pass verifies the result or resolves a conflict. Those
         that exceed a quota are set aside."""
         while items:
@@ -206,7 +223,7 @@ class Registrar(Reconciler):
                 batch.append(items.pop())
                 size += len(batch[-1][1].value)
             self.wakeup.set()
-            result = await self._context.store.write_batch([item for _, item in batch], MEMBER)
+            result = await self._context.store.write_batch([item for _, item in batch], principal)
             for (name, item), outcome in zip(batch, result.outcomes, strict=True):
                 if outcome.failure == BatchFailure.NO_SPACE:
                     raise NO_SPACE

@@ -71,6 +71,8 @@ class Principal:
 
 
 MEMBER: Final = Principal(AuthMethod.MEMBER)
+MEMBER_FOR_CLIENT: Final = Principal(AuthMethod.MEMBER, at=1)
+"""A member that stores a client's data. It has full access too, but all quotas of keys apply."""
 
 
 def split(payload: bytes) -> tuple[int, bytes, bytes]:

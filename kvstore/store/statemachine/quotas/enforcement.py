@@ -2,7 +2,8 @@
 
 A request is rejected only if it increases a kind of usage and leaves that above its limit. Deleting
 or shrinking therefore always works, also after a limit has been lowered. What a member writes for
-itself is exempt, except for new instances, which it creates only on behalf of clients.
+itself is exempt, except for new instances, which it creates only on behalf of clients. What
+it writes as `MEMBER_FOR_CLIENT` is not exempt.
 """
 
 from __future__ import annotations
