@@ -47,7 +47,7 @@ class Reader(Protocol):
         """Adds a watch. Raises ZnodeError if that would exceed a quota."""
 
     def restore_watch(self, path: str, mode: int) -> None:
-        """Adds a watch that the client believes it has, whatever its quota."""
+        """Adds a watch that the client believes it has, or closes its connection."""
 
     def unwatch(self, path: str, modes: int, remove: bool) -> bool:
         """Returns whether there is a watch with one of `modes`, and with `remove` removes it."""

@@ -288,21 +288,24 @@ class Session(Pipeline):
             raise ZnodeError(Code.QUOTA_EXCEEDED)
         self.restore_watch(path, mode)
 
-    def _may_watch(self, path: str) -> bool:
+    def _may_watch(self, path: str, *, is_restored: bool = False) -> bool:
         """Returns whether the user's quota admits a watch. If not, logs the reason."""
         if not self._host.watches.modes(self, path):
             try:
-                self._limits().check_watch()
+                self._limits().check_watch(is_restored)
             except EtcdError as error:
                 self.client.warn(f"watch rejected: {error.explanation}")
                 return False
         return True
 
     def restore_watch(self, path: str, mode: int) -> None:
-        """Adds a watch that the client believes it has. No quota rejects it, because the client
-        could not learn that it will miss events."""
-        watches, address = self._host.watches, self.client.address
-        if not (self.closed or watches.add(self, path, mode, address, self._limits())):
+        """Adds a watch that the client believes it has. If that is impossible, closes the
+        connection, because the client could not otherwise learn that it will miss events."""
+        if self.closed:
+            return
+        if not self._may_watch(path, is_restored=True):
+            self.close("the client restores far more watches than its quota admits")
+        elif not self._host.watches.add(self, path, mode, self.client.address, self._limits()):
             self.close(
                 f"too many watches on this member (limit {MEMORY.state.limit_bytes} bytes); remove "
                 "unused ones, or raise --max-client-memory-bytes",

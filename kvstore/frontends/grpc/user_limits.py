@@ -76,12 +76,13 @@ class UserLimits:
         self.check_watch()
         return self.count_watch()
 
-    def check_watch(self) -> None:
-        """Raises EtcdError if another watch would exceed a quota."""
-        self._accounts.of(self._principal).check_watch()
+    def check_watch(self, is_restored: bool = False) -> None:
+        """Raises EtcdError if another watch would exceed a quota. One that `is_restored` after a
+        reconnection has a margin."""
+        self._accounts.of(self._principal).check_watch(is_restored)
 
     def count_watch(self) -> Callable[[], None]:
-        """Like `add_watch`, for a watch that no quota may reject."""
+        """Like `add_watch`, for a watch that has been checked."""
         account = self._accounts.of(self._principal)
         account.count_watch()
         return account.remove_watch

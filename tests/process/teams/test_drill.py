@@ -333,3 +333,17 @@ def test_zookeepers_bridge_observes_keys_and_bytes(drill: Drill, member: SharedM
     assert routable() == [True]
     api.call(zk.set_data("/services/sized/first", node(enabled=False)))
     until(lambda: routable() == [False], "the new status")
+
+
+def test_restored_zookeeper_watches_have_a_margin(drill: Drill) -> None:
+    def restoration(paths: list[str]) -> bytes:
+        return zk.set_watches2(0, data=(), children=(), persistent=paths, recursive=())
+
+    api = drill.open(apis.ZooKeeper)
+    until(lambda: not api.watches(), "the end of earlier watches")
+    drill.limit(USER, watches=300)
+    api.call(restoration([f"/restored/{number}" for number in range(1_500)]))
+    assert api.watches() == 1_500
+    with pytest.raises(ConnectionError):
+        api.call(restoration(["/restored/more"]))
+    until(lambda: not api.watches(), "the end of the watches")

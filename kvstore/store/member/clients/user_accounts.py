@@ -20,6 +20,10 @@ from kvstore.store.statemachine.quotas.table import UNLIMITED, Limits, QuotaTabl
 WAIT_MAX_S: Final = 1.0
 BURST_S: Final = 1.0
 """A user that has been quiet may send this many seconds' worth of requests at once."""
+RESTORED_WATCHES_FACTOR: Final = 5
+RESTORED_WATCHES_MIN: Final = 1_000
+"""Restored watches may exceed a limit by this factor, or up to this number, because the clients of
+all other members may move to one."""
 SAMPLE_INTERVAL_S: Final = 1.0
 _SAMPLES: Final = 6
 """Rates are averaged over the intervals between this many samples."""
@@ -116,15 +120,18 @@ class UserAccount:
         self.check_watch()
         self.count_watch()
 
-    def check_watch(self) -> None:
-        """Raises EtcdError if another watch would exceed a quota."""
+    def check_watch(self, is_restored: bool = False) -> None:
+        """Raises EtcdError if another watch would exceed a quota. One that `is_restored` after a
+        reconnection has a margin."""
         for allowance in self.allowances:
-            limit = allowance.limits.watches
-            if limit != UNLIMITED and allowance.watches >= limit:
+            ceiling = limit = allowance.limits.watches
+            if is_restored:
+                ceiling = max(RESTORED_WATCHES_FACTOR * limit, RESTORED_WATCHES_MIN)
+            if limit != UNLIMITED and allowance.watches >= ceiling:
                 raise exceeded(allowance.subject, "watches", allowance.watches, limit)
 
     def count_watch(self) -> None:
-        """Like `add_watch`, for a watch that no quota may reject."""
+        """Like `add_watch`, for a watch that has been checked."""
         self.watches += 1
         for allowance in self.allowances:
             allowance.watches += 1
