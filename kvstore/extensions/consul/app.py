@@ -77,4 +77,4 @@ def make_app(context: ExtensionContext) -> Application:
                 await snapshots.stop()
                 view.stop()
 
-    return Router(context, groups, blocked_reads).application(lifespan)
+    return Router(context, groups, blocked_reads, registrar.has_check).application(lifespan)

@@ -347,3 +347,28 @@ def test_restored_zookeeper_watches_have_a_margin(drill: Drill) -> None:
     with pytest.raises(ConnectionError):
         api.call(restoration(["/restored/more"]))
     until(lambda: not api.watches(), "the end of the watches")
+
+
+def test_only_existing_consul_checks_skip_the_rate_limit(drill: Drill) -> None:
+    api, node = drill.open(apis.ConsulServices), {"Node": "external", "Address": "10.0.0.1"}
+
+    def requests(name: str) -> list[tuple[str, Any]]:
+        check = {"Node": "external", "CheckID": name, "Name": name, "Status": "passing"}
+        return [
+            ("/v1/catalog/register", {**node, "Check": check}),
+            ("/v1/catalog/register", {**node, "Checks": [check]}),
+            ("/v1/txn", [{"Check": {"Verb": "set", "Check": check}}]),
+        ]
+
+    def assert_rejected(request: tuple[str, Any]) -> None:
+        with pytest.raises(RejectedError, match="--rate N"):
+            api.send("PUT", *request)
+
+    api.send("PUT", *requests("old")[0])
+    drill.limit(USER, rate=0)
+    for request in requests("old"):
+        api.send("PUT", *request)
+    new_agent = "/v1/catalog/register", {**node, "AgentTTL": 30}
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(assert_rejected, [*requests("new"), new_agent]))
+    api.send("PUT", "/v1/catalog/deregister", node)

@@ -193,6 +193,10 @@ class Registrar:
             await self.catch_up()
         return self._view.find(node, service_id)
 
+    def has_check(self, node: str, check_id: str) -> bool:
+        """Returns whether this member knows a check of a node or of one of its services."""
+        return bool(self._owners_of(node, check_id))
+
     def _owner_of(self, node: str, check_id: str) -> _Owner | None:
         """Returns the node or service that owns a check, or None. If the check has copies, prefers
         one that the client may write."""

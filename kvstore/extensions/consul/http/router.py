@@ -28,7 +28,7 @@ from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.catalog.nodes import SECRET_HEADER, NameReservedError
 from kvstore.extensions.consul.federation.remote import RemoteDatacenter
 from kvstore.extensions.consul.http.consistency import NO_CLUSTER_LEADER, BlockedReads
-from kvstore.extensions.consul.http.essential import has_essential_body, is_essential
+from kvstore.extensions.consul.http.essential import CheckLookup, has_essential_body, is_essential
 from kvstore.extensions.consul.http.forwarding import DatacenterForwarder, WrongDatacenterError
 from kvstore.extensions.consul.http.request import ConsulRequest
 from kvstore.extensions.consul.http.response import (
@@ -82,7 +82,11 @@ class Router(AuthenticatedApi):
     """Dispatches requests to handlers and builds the responses."""
 
     def __init__(
-        self, context: ExtensionContext, groups: Iterable[RouteGroup], blocked_reads: BlockedReads
+        self,
+        context: ExtensionContext,
+        groups: Iterable[RouteGroup],
+        blocked_reads: BlockedReads,
+        has_check: CheckLookup,
     ) -> None:
         super().__init__(context)
         self._member = context.member
@@ -90,6 +94,7 @@ class Router(AuthenticatedApi):
         self._require_user = partial(_require_user, context.access)
         self._forwarder = DatacenterForwarder(context)
         self._blocked_reads = blocked_reads
+        self._has_check = has_check
         self._exact: dict[str, dict[str, Handler]] = {}
         self._prefixed: dict[str, dict[str, Handler]] = {}
         self._prefixes: dict[str, list[str]] = {}
@@ -157,7 +162,7 @@ class Router(AuthenticatedApi):
         if not isinstance(endpoint, _Endpoint):
             return False
         req = ConsulRequest(client.request, endpoint.name, self._require_user)
-        return await has_essential_body(req, endpoint.path)
+        return await has_essential_body(req, endpoint.path, self._has_check)
 
     def _resolve(self, request: Request) -> _Endpoint | Route | Response:
         """Returns the endpoint that a request line names, unless no handler here serves it."""
