@@ -295,7 +295,7 @@ def _applied(outcome: BatchOutcome) -> bool:
         case BatchFailure.CONFLICT | BatchFailure.LEASE_EXISTS | BatchFailure.LEASE_NOT_FOUND:
             return False
         case BatchFailure.DENIED:
-            raise PERMISSION_DENIED
+            raise PERMISSION_DENIED.with_detail(outcome.message)
         case BatchFailure.VOID:
             raise TERM_ENDED
     raise outcome.space_error() or BATCH_REJECTED

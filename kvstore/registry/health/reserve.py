@@ -127,10 +127,10 @@ async def put_in_reserve(
         response = await use_reserve(member, (item,), principal=PRINCIPAL.get())
     except EtcdError as error:
         raise not_written(error) from None
-    failure = response.outcomes[0].failure
-    if failure is BatchFailure.DENIED:
-        raise PERMISSION_DENIED
-    return response.revision if failure is BatchFailure.NONE else 0
+    outcome = response.outcomes[0]
+    if outcome.failure is BatchFailure.DENIED:
+        raise PERMISSION_DENIED.with_detail(outcome.message)
+    return response.revision if outcome.failure is BatchFailure.NONE else 0
 
 
 def is_health_change(catalog: Catalog, item: BatchItem, *, any_output: bool = False) -> bool:

@@ -15,7 +15,7 @@ from typing import Final
 
 from kvstore.errors import EtcdError
 from kvstore.pb.rpc_pb2 import AlarmType
-from kvstore.store.statemachine.auth.checks import may_change
+from kvstore.store.statemachine.auth.checks import item_denial
 from kvstore.store.statemachine.command import (
     ANY_REVISION,
     BatchAction,
@@ -72,11 +72,11 @@ def apply(
             left = SLICE_BATCH
             yield
         left -= 1
-        if permissions is not None and not may_change(
-            permissions, pending.state.auth, pending.txn, item
-        ):
-            outcomes.append((BatchFailure.DENIED, 0, ""))
-            continue
+        if permissions is not None:
+            denial = item_denial(permissions, pending.state.auth, pending.txn, item)
+            if denial is not None:
+                outcomes.append((BatchFailure.DENIED, 0, denial.detail))
+                continue
         before = pending.newest(item.key)
         failure = _check_item(pending, item, before, full)
         if failure is not _NONE:

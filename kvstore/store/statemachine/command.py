@@ -142,7 +142,7 @@ class BatchOutcome(NamedTuple):
     """The batch's revision if the item was applied. Otherwise the key's mod revision, or 0 if it is
     absent."""
     message: str = ""
-    """The message of the error, for OVER_QUOTA."""
+    """The message of the error, for OVER_QUOTA, or its detail, for DENIED."""
 
     def space_error(self) -> EtcdError | None:
         """Returns the error if the store or a quota had no room for the item, or None."""

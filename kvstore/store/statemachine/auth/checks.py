@@ -79,13 +79,15 @@ def check_txn(
                     todo.append(op.request_txn)
 
 
-def may_change(
+def item_denial(
     permissions: UserPermissions, auth: AuthState, txn: ReadTxn, item: BatchItem
-) -> bool:
-    """Returns whether an item of a BATCH is permitted."""
-    if item.action == BatchAction.PUT_LEASE and _lease_denial(permissions, auth, txn, item.lease):
-        return False
-    return permissions.writable.covers(item.key, b"")
+) -> EtcdError | None:
+    """Returns the error for an item of a BATCH that is not permitted, or None."""
+    if not permissions.writable.covers(item.key, b""):
+        return permissions.range_denial(item.key, b"", True)
+    if item.action == BatchAction.PUT_LEASE:
+        return _lease_denial(permissions, auth, txn, item.lease)
+    return None
 
 
 def check_lease_writing(

@@ -176,14 +176,15 @@ class UserPermissions:
     def read(self, key: bytes, range_end: bytes = b"") -> None:
         """Raises unless the range is readable."""
         if not self.readable.covers(key, range_end):
-            raise self._range_denial(key, range_end, False)
+            raise self.range_denial(key, range_end, False)
 
     def write(self, key: bytes, range_end: bytes = b"") -> None:
         """Raises unless the range is writable."""
         if not self.writable.covers(key, range_end):
-            raise self._range_denial(key, range_end, True)
+            raise self.range_denial(key, range_end, True)
 
-    def _range_denial(self, key: bytes, range_end: bytes, writes: bool) -> EtcdError:
+    def range_denial(self, key: bytes, range_end: bytes, writes: bool) -> EtcdError:
+        """Returns the error for a range outside these permissions."""
         if self.user is None:
             return self.error
         has_opposite = (self.readable if writes else self.writable).covers(key, range_end)

@@ -283,3 +283,13 @@ def test_quota_of_a_role_needs_the_role_and_ends_with_it(bench):
     bench.change(AuthChange.ROLE_DELETE, AuthRoleDeleteRequest(role="pay"))
     bench.reopen()
     assert not bench.machine.quotas.limits
+
+
+def test_denied_batch_items_name_the_missing_permission(bench):
+    bench.as_user("shop").grant(7)
+    foreign_key = BatchItem(b"/namespaces/shop/a", ANY_REVISION, BatchAction.PUT_KEEP, b"v")
+    foreign_lease = BatchItem(DATA + b"a", ANY_REVISION, BatchAction.PUT_LEASE, b"v", 7)
+    by_key, by_lease = batch(bench.as_user("pay"), foreign_key, foreign_lease)
+    assert by_key.failure is by_lease.failure is BatchFailure.DENIED
+    assert "`kvstore role grant-namespace pay readwrite shop`" in by_key.message
+    assert "no role in common with its owner" in by_lease.message
