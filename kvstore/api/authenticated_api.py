@@ -17,6 +17,7 @@ from mypy_extensions import mypyc_attr
 from kvstore.api.access import AccessApi
 from kvstore.api.context import ExtensionContext
 from kvstore.base.network.origins import READ_METHODS
+from kvstore.frontends.grpc.delayed_calls import respond_late
 from kvstore.frontends.http.application import Application, AuthenticatedApplication
 from kvstore.frontends.http.bodies import read_body
 from kvstore.frontends.http.cross_origin import origin_check
@@ -136,13 +137,14 @@ class AuthenticatedApi(HttpApi):
         if not request.is_counted:
             request.is_counted, peer = True, request.channel.client
             if route.is_essential:
-                limits.count(peer)
+                if delay_s := limits.count_paced(peer):
+                    return await respond_late(route.handler(client), delay_s)
             elif not limits.try_admit(peer):
+                # Both paths start again, because the credential may have been revoked meanwhile.
                 if await self._has_essential_body(client):
-                    limits.count(peer)
-                else:
-                    await limits.admit(peer)
-                return await self._respond(request)  # its credential may have been revoked since
+                    return await respond_late(self._respond(request), limits.count_paced(peer))
+                await limits.admit(peer)
+                return await self._respond(request)
         return await route.handler(client)
 
 

@@ -90,6 +90,22 @@ async def await_handler(handler: UnaryHandler, call: Call) -> bytes:
     return await _ProxyCall(call).result(handler)
 
 
+async def respond_late[T](response: Awaitable[T], delay_s: float) -> T:
+    """Executes a request at once, but returns its result or raises its error only after a delay."""
+    due_at = asyncio.get_running_loop().time() + delay_s
+    try:
+        result = await response
+    except Exception:
+        await _sleep_until(due_at)
+        raise
+    await _sleep_until(due_at)
+    return result
+
+
+async def _sleep_until(due_at: float) -> None:
+    await asyncio.sleep(due_at - asyncio.get_running_loop().time())
+
+
 def after_alarm(member: Member, handler: UnaryHandler) -> UnaryHandler:
     """Wraps `handler` so that the NOSPACE alarm is active before a client receives a NO_SPACE
     error."""

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore.errors import EtcdError
 from kvstore.frontends.grpc.call import Call, StreamHandler, UnaryHandler, UnaryResult
-from kvstore.frontends.grpc.delayed_calls import await_handler, counted_stream
+from kvstore.frontends.grpc.delayed_calls import await_handler, counted_stream, respond_late
 from kvstore.frontends.grpc.limits import TXN_INLINE_BYTES
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.store.member.clients.user_accounts import UserAccount, UserAccounts
@@ -33,9 +33,9 @@ _WATCHING_PREFIXES: Final = ("Watch", "Observe")
 class UserLimits:
     """The quotas of one user, for requests that are not RPCs.
 
-    Pass each request to exactly one of `count`, `admit` and `reserve`, unless `try_admit` has
-    accepted it. Their `peer` names the client's connection, as in `Member.write`. The object may be
-    kept, because it always applies the current quotas.
+    Pass each request to exactly one of `count`, `count_paced`, `admit` and `reserve`, unless
+    `try_admit` has accepted it. Their `peer` names the client's connection, as in `Member.write`.
+    The object may be kept, because it always applies the current quotas.
     """
 
     __slots__ = ("_accounts", "_principal", "_work")
@@ -56,6 +56,10 @@ class UserLimits:
     def count(self, peer: str) -> None:
         """Counts a request that no rate limit may delay: a deletion, renewal or health update."""
         self._active_account(peer).count()
+
+    def count_paced(self, peer: str) -> float:
+        """Like `count`, and returns the delay to pass to `respond_late`."""
+        return self._active_account(peer).count_paced()
 
     def try_admit(self, peer: str) -> bool:
         """Counts a request if it may run now, and returns whether it has."""
@@ -102,13 +106,13 @@ def limited_handler(
         if call.is_counted:
             return handler(call)
         account = accounts.of(call.principal)
-        if is_essential:
-            account.count()
-        elif not account.try_admit():
+        if not is_essential:
+            if account.try_admit():
+                return handler(call)
             if name != "Txn" or not _only_deletes(call.payload):
                 return _run_later(accounts, handler, call)
-            account.count()
-        return handler(call)
+        delay_s = account.count_paced()
+        return _run_paced(handler, call, delay_s) if delay_s else handler(call)
 
     return limited
 
@@ -116,6 +120,10 @@ def limited_handler(
 async def _run_later(accounts: UserAccounts, handler: UnaryHandler, call: Call) -> bytes:
     await accounts.of(call.principal).admit()
     return await await_handler(handler, call)
+
+
+async def _run_paced(handler: UnaryHandler, call: Call, delay_s: float) -> bytes:
+    return await respond_late(await_handler(handler, call), delay_s)
 
 
 def _only_deletes(payload: bytes) -> bool:

@@ -14,6 +14,7 @@ import grpc
 import pytest
 
 from kvstore.client import Client, quotas, users
+from kvstore.pb.rpc_pb2 import DeleteRangeRequest
 from kvstore.store.statemachine.znodes.paths import Keys
 from tests.process.teams import apis
 from tests.process.teams.apis import Api, RejectedError
@@ -372,3 +373,15 @@ def test_only_existing_consul_checks_skip_the_rate_limit(drill: Drill) -> None:
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(assert_rejected, [*requests("new"), new_agent]))
     api.send("PUT", "/v1/catalog/deregister", node)
+
+
+def test_a_flood_of_deletions_is_slowed_down_but_succeeds(drill: Drill, noisy_user: User) -> None:
+    request = DeleteRangeRequest(key=b"/namespaces/noisy/absent").SerializeToString()
+    drill.limit(USER, rate=1)
+    began = time.monotonic()
+    with grpc.insecure_channel(noisy_user.server.endpoint) as channel:
+        delete = channel.unary_unary("/etcdserverpb.KV/DeleteRange").future
+        for _ in range(12):
+            calls = [delete(request, 30, [("token", noisy_user.token)]) for _ in range(100)]
+            assert [each.exception() for each in calls] == [None] * 100
+    assert time.monotonic() - began > 1.3

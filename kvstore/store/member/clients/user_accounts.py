@@ -3,6 +3,9 @@
 A request beyond a rate limit waits for its turn, and is rejected only if that is more than
 `WAIT_MAX_S` away. The rejection is delayed too, because a client in a tight loop would otherwise
 cost the member as much as without a limit.
+
+An *essential* request deletes, renews or reports health, and always runs at once. If a user with a
+rate limit floods the member with those, it is their responses that wait.
 """
 
 from __future__ import annotations
@@ -20,6 +23,10 @@ from kvstore.store.statemachine.quotas.table import UNLIMITED, Limits, QuotaTabl
 WAIT_MAX_S: Final = 1.0
 BURST_S: Final = 1.0
 """A user that has been quiet may send this many seconds' worth of requests at once."""
+ESSENTIAL_RATE_MIN: Final = 500
+"""The rate of responses to a user's essential requests, unless its limit is higher."""
+RESPONSE_DELAY_MAX_S: Final = 0.5
+"""This leaves a client enough time to renew the shortest lease."""
 RESTORED_WATCHES_FACTOR: Final = 5
 RESTORED_WATCHES_MIN: Final = 1_000
 """Restored watches may exceed a limit by this factor, or up to this number, because the clients of
@@ -70,14 +77,30 @@ class UserAccount:
         self.samples: deque[tuple[float, int]] = deque([(now, 0)], _SAMPLES)
         """Recent times, each with the value of `requests`."""
         self.allowances: list[_Allowance] = []
+        self._responded_at = 0.0
+        """The time at which the responses to essential requests would have ended at their rate."""
 
     def count(self) -> None:
-        """Counts a request that no rate limit may delay: a deletion, renewal or health update."""
+        """Counts an essential request whose response cannot wait."""
         self.requests += 1
+
+    def count_paced(self) -> float:
+        """Counts an essential request, and returns how long its response must wait."""
+        self.requests += 1
+        if not self.allowances:
+            return 0.0
+        rates = [each.limits.requests_per_s for each in self.allowances]
+        rates = [each for each in rates if each != UNLIMITED]
+        if not rates:
+            return 0.0
+        now = self._accounts.clock()
+        due_at = max(self._responded_at, now) + 1 / max(min(rates), ESSENTIAL_RATE_MIN)
+        self._responded_at = min(due_at, now + BURST_S + RESPONSE_DELAY_MAX_S)
+        return max(self._responded_at - BURST_S - now, 0.0)
 
     def try_admit(self) -> bool:
         """Counts a request if it may run now. Otherwise returns False, and the caller must call
-        `admit` or `count`."""
+        `admit` or `count_paced`."""
         if self.allowances:
             now = self._accounts.clock()
             for allowance in self.allowances:

@@ -87,3 +87,17 @@ def test_rate_covers_the_last_seconds_and_idle_tokens_are_forgotten():
         accounts.tick()
     assert pay.requests_per_s(now[0]) == 8
     assert {each.name for each in accounts.all()} == {"", "pay"}
+
+
+def test_responses_to_a_flood_of_essential_requests_are_paced():
+    now = [100.0]
+    bench, accounts = accounts_of(lambda: now[0])
+    bench.limit(ROLE, requests_per_s=0)
+    bench.limit(Subject(SubjectKind.USER, b"shop"), watches=5)
+    delays = [accounts.of(user("pay")).count_paced() for _ in range(2_000)]
+    assert not any(delays[:499])
+    assert delays[599] == pytest.approx(0.2)
+    assert max(delays) == pytest.approx(0.5)
+    assert not any(accounts.of(user("shop")).count_paced() for _ in range(2_000))
+    now[0] += 0.6
+    assert not accounts.of(user("pay")).count_paced()
