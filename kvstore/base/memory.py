@@ -26,7 +26,7 @@ WAITING_MAX: Final = 10_000
 """The number of reservations that may wait for one share."""
 
 CLIENT: Final[ContextVar[str]] = ContextVar("client", default="")
-"""The address of the HTTP client that the current task serves."""
+"""The address of the HTTP or registry client that the current task serves."""
 
 
 class Share:

@@ -14,6 +14,8 @@ Concurrent single-key changes are batched into one log entry:
    term condition (see `Membership.caught_up_term`).
 3. Each change has its own condition and outcome (`kvstore/store/statemachine/batch.py`). If an
    entry is rejected for its size or for lack of space, its changes are retried individually.
+4. A change first takes its turn in its client's lane (see `clients.work_account`), because an entry
+   can have many changes, from several clients without a user.
 
 A health change that a full store or a quota rejects is retried in the reserve (see
 `health.reserve`).
@@ -28,7 +30,9 @@ from contextvars import ContextVar
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from kvstore.base.memory import CLIENT
 from kvstore.errors import (
+    CANCELED,
     DISK_SPACE_LOW,
     NO_SPACE,
     PERMISSION_DENIED,
@@ -55,6 +59,7 @@ from kvstore.registry.errors import BATCH_REJECTED, TERM_ENDED, no_instance, not
 from kvstore.registry.health.reserve import is_health_change, submit_health, use_reserve
 from kvstore.registry.health.secrets import encrypt_checks
 from kvstore.registry.write_path import ConflictError, WritePath
+from kvstore.store.member.clients.work_account import BATCHED_WORK_BYTES, Turn, client_name
 from kvstore.store.member.results import BatchResult
 from kvstore.store.member.stages import Trace, TraceScope, current_traces
 from kvstore.store.statemachine import BatchAction, BatchFailure, BatchItem, BatchOutcome
@@ -308,7 +313,7 @@ _SIZE_ERRORS: Final = (REQUEST_TOO_LARGE, NO_SPACE, DISK_SPACE_LOW)
 class _QueuedWrite:
     """An item, and the context of the request that waits for its outcome."""
 
-    __slots__ = ("future", "if_term", "item", "principal", "traces")
+    __slots__ = ("future", "if_term", "item", "principal", "traces", "turn")
 
     def __init__(self, item: BatchItem, future: asyncio.Future[tuple[int, BatchOutcome]]) -> None:
         self.item = item
@@ -316,6 +321,24 @@ class _QueuedWrite:
         self.principal: Principal | None = PRINCIPAL.get()
         self.if_term: int = IF_TERM.get()
         self.traces: Sequence[Trace] = current_traces()
+        self.turn: Turn | None = None
+
+    def finish(self, result: tuple[int, BatchOutcome] | None, error: EtcdError | None) -> None:
+        """Ends the turn of a write that has started, and completes it."""
+        if self.turn is None:
+            self.resolve(result, error)
+        else:
+            self.turn.finish(result, error)
+
+    def resolve(self, result: tuple[int, BatchOutcome] | None, error: EtcdError | None) -> None:
+        if self.future.done():
+            return
+        if error is None:
+            assert result is not None
+            self.future.set_result(result)
+        else:
+            # Each waiter needs its own exception, because raising one attaches a traceback.
+            self.future.set_exception(not_written(error).copy())
 
 
 class _AwaitedLeases:
@@ -341,15 +364,31 @@ class WriteBatcher:
 
     async def submit(self, item: BatchItem) -> tuple[int, BatchOutcome]:
         """Queues an item and returns the revision and its outcome."""
-        loop = asyncio.get_running_loop()
-        waiting = _QueuedWrite(item, loop.create_future())
-        self._waiting.append(waiting)
+        write = _QueuedWrite(item, asyncio.get_running_loop().create_future())
+        if client := client_name(write.principal, CLIENT.get()):
+            lane = self._member.work.client(client).batched_writes
+            write.turn = Turn(lane, BATCHED_WORK_BYTES + len(item.value), write.resolve)
+            if not lane.try_start(write.turn):
+                lane.wait(write.turn, partial(self._resume, write), len(item.value))
+                return await write.future
+        self._enqueue(write)
+        return await write.future
+
+    def _resume(self, write: _QueuedWrite) -> None:
+        """Queues a write that has waited for its turn, unless its client has given up."""
+        if write.future.done():
+            write.finish(None, CANCELED)
+        else:
+            self._enqueue(write)
+
+    def _enqueue(self, write: _QueuedWrite) -> None:
+        self._waiting.append(write)
         if self._send_handle is None:
+            loop = asyncio.get_running_loop()
             if self._in_flight:
                 self._send_handle = loop.call_later(limits.BATCH_WAIT_S, self._send)
             else:
                 self._send_handle = loop.call_soon(self._send)
-        return await waiting.future
 
     async def compare_and_swap(self, key: bytes, revision: int, value: bytes | None) -> bool:
         """Puts a key, or deletes it if `value` is None. Returns False unless its mod revision was
@@ -413,17 +452,13 @@ class WriteBatcher:
         if error is None:
             assert result is not None
             for each, outcome in zip(batch, result.outcomes, strict=True):
-                if not each.future.done():
-                    each.future.set_result((result.revision, outcome))
+                each.finish((result.revision, outcome), None)
         elif len(batch) > 1 and error in _SIZE_ERRORS:
             for each in batch:
                 self._propose([each])
         else:
-            failure = not_written(error)
             for each in batch:
-                if not each.future.done():
-                    # Each waiter needs its own exception, because raising one attaches a traceback.
-                    each.future.set_exception(failure.copy())
+                each.finish(None, error)
 
 
 def _entry_key(write: _QueuedWrite) -> tuple[bytes, int]:

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.base.memory import CLIENT
 from kvstore.extensions.consul.app import make_app
+from kvstore.registry.changes import WriteBatcher
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontends import http_frontends
 from tests.support.time_limits import until_async
@@ -52,3 +54,23 @@ async def test_anonymous_writes_name_their_connection(
         await client.send(request("PUT /v1/kv/key", "value"))
         grant, session, key = peers
         assert grant == session != key
+
+
+@on_loop
+async def test_anonymous_registrations_share_the_member_fairly(tmp_path: Path) -> None:
+    async with http_frontends(tmp_path, make_app) as frontends:
+        member = frontends.world.nodes.by_name["a"]
+        batcher, completed = WriteBatcher(member), []
+
+        async def write(client: str, number: int) -> None:
+            CLIENT.set(client)
+            assert await batcher.compare_and_swap(f"{client}/{number}".encode(), 0, b"value")
+            completed.append(client)
+
+        await asyncio.create_task(write("light", 0))
+        flood = [asyncio.create_task(write("heavy", number)) for number in range(2_000)]
+        await asyncio.create_task(write("light", 1))
+        assert completed.index("light", 1) < 1_000
+        flood.pop().cancel()
+        await asyncio.gather(*flood)
+        await until_async(lambda: member.work.client("heavy").is_idle)

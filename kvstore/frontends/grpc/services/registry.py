@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from kvstore.base.extension import instance_rules
+from kvstore.base.memory import CLIENT
 from kvstore.base.result_meter import reserve_for_task
 from kvstore.base.tasks import TaskSet
 from kvstore.errors import USER_EMPTY, EtcdError, detach
@@ -100,6 +101,7 @@ class RegistryGrpcService(GrpcService):
         permit = users.permit_writing if required and required.writes else users.permit_range
 
         async def authorized(request: Any, call: Call) -> Any:
+            CLIENT.set(call.peer)
             if users.state.enabled:
                 PRINCIPAL.set(call.principal)
                 if required:

@@ -36,6 +36,8 @@ LIGHT_WORK_BYTES: Final = 5 * REQUEST_WORK_BYTES
 """What a light client has in flight at most, and what any client may have."""
 MEASURED_WORK_BYTES: Final = 16 * REQUEST_WORK_BYTES
 """What a write counts in its lane while it is measured and waits for `WorkAccount.work`."""
+BATCHED_WORK_BYTES: Final = 4 * REQUEST_WORK_BYTES
+"""The work of a change of an instance, which every member also decodes and indexes."""
 MIN_WINDOW_BYTES: Final = 48 * REQUEST_WORK_BYTES
 _WINDOW_BYTES_PER_S: Final = 40_000 * REQUEST_WORK_BYTES
 """Where a commit takes long, the window holds what a fast member serves in that time."""
@@ -182,7 +184,16 @@ class Lane:
 class ClientWork:
     """The lanes of one client."""
 
-    __slots__ = ("active_at", "heavy_at", "is_heavy", "measured_writes", "name", "reads", "writes")
+    __slots__ = (
+        "active_at",
+        "batched_writes",
+        "heavy_at",
+        "is_heavy",
+        "measured_writes",
+        "name",
+        "reads",
+        "writes",
+    )
 
     def __init__(self, account: WorkAccount, name: str) -> None:
         self.name = name
@@ -190,12 +201,15 @@ class ClientWork:
         self.is_heavy = False
         self.writes = Lane(account, self, True)
         self.measured_writes = Lane(account, self, False)
+        self.batched_writes = Lane(account, self, False)
+        """Changes of instances, which take their turn before they are merged into entries."""
         self.reads = Lane(account, self, False)
         """Short reads. Long ones take turns in `ReadJobs`."""
 
     @property
     def is_idle(self) -> bool:
-        return self.writes.is_idle and self.measured_writes.is_idle and self.reads.is_idle
+        lanes = self.writes, self.measured_writes, self.batched_writes, self.reads
+        return all(lane.is_idle for lane in lanes)
 
 
 class CommitTime:
