@@ -315,8 +315,9 @@ def test_zookeepers_bridge_observes_keys_and_bytes(drill: Drill, member: SharedM
     def node(**fields: Any) -> bytes:
         return json.dumps({"address": "10.0.0.1", "port": 80, **fields}).encode()
 
-    def routable() -> list[bool]:
-        return [each.routable for each in drill.root.registry.get_instances("sized").instances]
+    def routable() -> list[str]:
+        instances = drill.root.registry.get_instances("sized").instances
+        return [each.address for each in instances if each.routable]
 
     api, space = drill.open(apis.ZooKeeper), {"prefix": "/kvstore/services/default/sized/"}
     drill.limit(space, keys=1)
@@ -331,9 +332,9 @@ def test_zookeepers_bridge_observes_keys_and_bytes(drill: Drill, member: SharedM
     drill.limit(space, bytes=size)
     api.call(zk.set_data("/services/sized/first", node(address="a-longer-name.example.com")))
     until(lambda: f"uses {size} of {size} bytes" in member.server.log(), "the warning")
-    assert routable() == [True]
+    assert routable() == ["10.0.0.1"]
     api.call(zk.set_data("/services/sized/first", node(enabled=False)))
-    until(lambda: routable() == [False], "the new status")
+    until(lambda: not routable(), "the new status")
 
 
 def test_restored_zookeeper_watches_have_a_margin(drill: Drill) -> None:
