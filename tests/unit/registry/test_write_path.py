@@ -134,13 +134,13 @@ async def test_an_instance_is_deregistered_while_it_becomes_persistent(tmp_path:
                 options["only_at"] = behind.catalog.revision_of(ONE.name)
             write = behind.member.write
 
-            async def overtake(*arguments: Any) -> None:
+            async def overtake(*arguments: Any, **keywords: Any) -> None:
                 await ahead.deregister(ONE.name)
-                write(*arguments)
+                write(*arguments, **keywords)
 
-            def hold(*arguments: Any) -> None:
+            def hold(*arguments: Any, **keywords: Any) -> None:
                 del behind.member.write
-                held.append(asyncio.create_task(overtake(*arguments)))
+                held.append(asyncio.create_task(overtake(*arguments, **keywords)))
 
             held: list[asyncio.Task[None]] = []
             behind.member.write = hold  # type: ignore[assignment, method-assign]
