@@ -80,7 +80,7 @@ def _subjects(options: dict[str, Any], *, needs_namespace: bool | None = None) -
     namespace = options.pop("namespace")
     source = click.get_current_context().get_parameter_source("namespace")
     is_typed = source is click.core.ParameterSource.COMMANDLINE
-    if namespace not in (None, "*") and (is_typed or (needs_namespace and prefix is None)):
+    if namespace and (is_typed or (needs_namespace and prefix is None)):
         subjects["namespace"] = namespace
     return subjects
 

@@ -187,3 +187,7 @@ def test_agent_without_a_namespace_does_not_rename_secrets(member, monkeypatch):
     monkeypatch.setenv("KVSTORE_NAMESPACE", "default")
     assert member.root.must("secret", "get", "global") == "global"
     assert "not found in namespace" in member.root.error("secret", "get", "global", "-n", "default")
+
+
+def test_usage_accepts_all_namespaces(pay: User) -> None:
+    assert "pay" in pay.must("usage", "-n", "*")
