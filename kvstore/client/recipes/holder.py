@@ -8,6 +8,8 @@ deleted when the lease expires.
 from __future__ import annotations
 
 import logging
+import re
+import shlex
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -20,6 +22,7 @@ from kvstore.client.errors import (
     LeaseLostError,
     LockCanceledError,
     LockTimeoutError,
+    PermissionDeniedError,
     PreconditionError,
 )
 from kvstore.client.keys import Key, to_bytes
@@ -204,7 +207,9 @@ class HolderRecipe:
             self._claim = yield from within(take(lease.id), limits)
         except GeneratorExit:
             raise
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, PermissionDeniedError):
+                error.detail = _denial_for_all_entries(error.detail, self.name)
             yield from self._clean_up(lease, lambda: self.abandon(lease.id), deadline)
             raise
         if self._claim is None:
@@ -392,3 +397,16 @@ class HolderBase[H: HolderRecipe]:
     def cancel(self) -> None:
         """Interrupts a wait in another thread or task, which then raises `LockCanceledError`."""
         self._recipe.cancel()
+
+
+def _denial_for_all_entries(detail: str, name: Key) -> str:
+    """Replaces the remedy for one entry's key, which would not help the next attempt, with that for
+    all keys of a recipe."""
+    match = re.fullmatch(
+        r"(.* lacks) \w+ permission on the key .*; (.* grant-permission \S+) .*`", detail
+    )
+    prefix = shlex.quote(queue_prefix(name).decode(errors="surrogateescape"))
+    if match is None or not prefix.isprintable():
+        return detail
+    missing = f"read and write permission on the prefix {prefix}"
+    return f"{match[1]} {missing}; {match[2]} readwrite {prefix} --prefix`"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import shlex
 from urllib.parse import unquote
 
 import pytest
@@ -87,3 +88,12 @@ def test_zookeepers_log(member: SharedMember) -> None:
         client.create("/node")
     remedy = "`kvstore role grant-permission tree readwrite /zookeeper/ --prefix`"
     until(lambda: remedy in member.server.log())
+
+
+@pytest.mark.parametrize("name", ["jobs", "nightly jobs"])
+def test_the_remedy_for_a_lock_covers_later_attempts(member: SharedMember, name: str) -> None:
+    user = member.add_reader(name.replace(" ", "-"))
+    _, *remedy = shlex.split(user.error("lock", name, "true").split("`")[1])
+    member.root.must(*remedy)
+    with user.client() as client, client.lock(name):
+        pass
