@@ -101,11 +101,15 @@ class MeshApi(RpcService):
                 self._access, self._registry, self._config
             )
         self._access.require_user(call.principal)
+        # No quota rejects the stream, because its client would then send requests without a policy.
+        remove_watch = self._access.limits_of(call.principal).count_watch()
         try:
             async for message in self._policy_watch.watch(request, call):
                 yield message
         except ValidationError as error:
             raise EtcdError(Code.INVALID_ARGUMENT, f"mesh: {error}") from None
+        finally:
+            remove_watch()
 
     async def _handlers_for(self, call: Call) -> _Handlers:
         """Returns the handlers, loading them on first use. Raises unless the caller is a user."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -56,6 +56,7 @@ class DiscoveryService(Collector):
         self._discovery: XdsServer | None = None
         self.writers: dict[StreamWriter, None] = {}
         """The streams of all connected clients."""
+        self._watch_removers: dict[StreamWriter, Callable[[], None]] = {}
         self._access.subscribe(self._reauthorize)
 
     def register(self) -> None:
@@ -70,6 +71,8 @@ class DiscoveryService(Collector):
     def release(self, writer: StreamWriter, *, sotw: bool) -> None:
         """Unregisters a stream that has closed."""
         self.writers.pop(writer, None)
+        if remove_watch := self._watch_removers.pop(writer, None):
+            remove_watch()
         if sotw and (not self._member.leader_id or self._member.is_isolated):
             writer.redirect()  # a gRPC client would reopen its stream on the same connection
 
@@ -115,14 +118,18 @@ class DiscoveryService(Collector):
         return self._discovery
 
     async def connect(self, writer: StreamWriter, *, sotw: bool) -> XdsStream:
-        """Authenticates a client and creates its stream. Raises EtcdError."""
+        """Authenticates a client and creates its stream, which counts as one request and one watch
+        of its user. Raises EtcdError."""
         access = self._access
         needs_auth = carries_token(writer.metadata) or access.enabled
         principal = await access.authenticate_call(writer) if needs_auth else None
+        limits = access.limits_of(principal)
+        await limits.admit(writer.peer)
         # The user or a permission may be new, and a denial would close the stream.
         await access.is_outdated(access.state)
         discovery = await self.discovery()
         access.permissions(principal)  # raises if the credential is no longer valid
+        self._watch_removers[writer] = limits.add_watch()
         stream = discovery.connect(principal, writer, sotw=sotw)
         if self._member.is_isolated and not sotw:
             stream.may_be_stale = True
