@@ -28,6 +28,7 @@ KINDS: Final = {
     "svc": "service",
     "ns": "namespace",
     "endpointslice": "endpointslice",
+    "sidecar": "sidecar",
     "iop": "istiooperator",
     "meshconfig": "istiooperator",
     "gtw": "kubernetesgateway",

@@ -10,6 +10,7 @@ from urllib.parse import quote
 from kvstore.api.context import ExtensionContext
 from kvstore.api.store import StoreApi
 from kvstore.base.extension import contributed
+from kvstore.client import mesh
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.request import ApiRequest, HandlerGroup, reject
 from kvstore.extensions.ui.response import UiApiError, json_list, json_text, respond, respond_json
@@ -253,15 +254,16 @@ async def readable_spans(
     readable = permissions.readable
     if readable.mesh_namespaces and (MESH_ROOT.startswith(prefix) or prefix.startswith(MESH_ROOT)):
         # A namespace's grant covers every kind of mesh resource, so the stored keys tell the kinds.
+        # The known ones are added, because a stream must report the first resource of a kind.
         span = MESH_ROOT, end_of(MESH_ROOT)
-        kinds = await store.read_async(
+        stored = await store.read_async(
             lambda view: view.list_level(span, len(MESH_ROOT), b"/", limits.KEYS_DEFAULT),
             linearizable=False,
         )
+        kinds = {each.prefix for each in stored.folders}
+        kinds.update(MESH_ROOT + f"{each}/".encode() for each in mesh.KINDS.values())
         starts = [
-            kind.prefix + namespace + b"/"
-            for kind in kinds.folders
-            for namespace in readable.mesh_namespaces
+            kind + namespace + b"/" for kind in kinds for namespace in readable.mesh_namespaces
         ]
         readable = KeyRanges([*readable.without(()), *((each, end_of(each)) for each in starts)])
     return readable.within(prefix, stop)

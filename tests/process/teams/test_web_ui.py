@@ -132,3 +132,16 @@ def test_a_stream_of_keys_is_filtered_and_follows_grants(member: SharedMember) -
         assert next_event(stream)["anew"]
         put_both()
         assert next_event(stream)["events"][0]["key"] == "/namespaces/shop/a"
+
+
+@pytest.mark.parametrize("prefix", ["/", "/kvstore/mesh/sidecar/"])
+def test_a_stream_of_keys_reports_the_first_resource_of_a_kind(
+    member: SharedMember, pay: User, prefix: str
+) -> None:
+    key = "/kvstore/mesh/sidecar/pay/first"
+    with pay.request("GET", f"/api/v1/events?keys={prefix}") as stream:
+        assert stream.readline() == b"retry: 1000\n"
+        member.root.must("put", key, "{}")
+        member.root.must("del", key)
+        pay.must("put", "/namespaces/pay/a", "value")
+        assert next_event(stream)["events"][0]["key"] == key

@@ -20,6 +20,7 @@ SHORT_NAMES: Final = {
     "svc": Kind.SERVICE,
     "ns": Kind.NAMESPACE,
     "endpointslice": Kind.ENDPOINT_SLICE,
+    "sidecar": Kind.SIDECAR,
     "iop": Kind.ISTIO_OPERATOR,
     "meshconfig": Kind.ISTIO_OPERATOR,
     "gtw": Kind.KUBERNETES_GATEWAY,

@@ -14,6 +14,7 @@ from kvstore.cli.main import cli
 from kvstore.client import mesh
 from kvstore.extensions.mesh.cli.arguments import parse_names, read_files
 from kvstore.extensions.mesh.manifests import kinds
+from kvstore.extensions.mesh.resources.model import Kind
 from tests.support.in_process.member_thread import member_thread
 
 
@@ -32,6 +33,7 @@ def test_resource_name_formats() -> None:
 
 def test_kind_abbreviations_match_the_servers() -> None:
     assert {short: kind.lower() for short, kind in kinds.SHORT_NAMES.items()} == mesh.KINDS
+    assert set(kinds.SHORT_NAMES.values()) == set(Kind)  # the web UI watches these kinds
 
 
 def test_directory_is_read_without_recursion(tmp_path: Path) -> None:
