@@ -84,7 +84,11 @@ Istio does not have them by default.
 
 A host that starts with `*/` lets every namespace take its requests, so prefer one host per team.
 The [TCP ports of services](gateway.md#built-in-host-names) work in every namespace, but never take
-a port that is in use.
+a port that is in use or outside `--tcp-ports`.
+
+Callers in other namespaces ignore a service's `unix://` endpoints. With `ISTIO_MUTUAL`, they accept
+only identities of the service's namespace. An endpoint can still have any IP address, so protect
+instances with [mutual TLS](../how-to/workload-identity.md) rather than by their network.
 
 A [ReferenceGrant](gateway-api.md#referencegrant) allows more. This one lets the VirtualServices in
 `shop` change the requests of all callers to `api.pay`, and route to it at gateways:

@@ -26,7 +26,7 @@ from kvstore.extensions.mesh.resources.common_types import (
     protocol_of,
 )
 from kvstore.extensions.mesh.resources.endpoint_slices import EndpointSlice, targets_of, usable
-from kvstore.extensions.mesh.resources.model import MeshResource
+from kvstore.extensions.mesh.resources.model import Kind, MeshResource
 from kvstore.extensions.mesh.resources.registry_entries import (
     Endpoint,
     KubernetesService,
@@ -117,6 +117,23 @@ class Backend(NamedTuple):
 
 def backend_of(context: TranslationContext, host: Host, called: int) -> Backend:
     """Returns the backend for callers that use the port `called`."""
+    backend = _unconfined_backend(context, host, called)
+    if not is_from_other_namespace(context, backend):
+        return backend
+    # A socket file is on the caller's host, where it may be the proxy's own admin socket.
+    remote = [each for each in backend.endpoints if not each[0].address.startswith(SOCKET_FILE)]
+    return backend._replace(endpoints=remote)
+
+
+def is_from_other_namespace(context: TranslationContext, backend: Backend) -> bool:
+    """Returns whether a namespace that does not act for the caller's has defined a backend."""
+    ownership = context.push.policies.ownership
+    return bool(backend.namespace) and not ownership.acts_for(
+        Kind.SERVICE_ENTRY, backend.namespace, context.client.namespace
+    )
+
+
+def _unconfined_backend(context: TranslationContext, host: Host, called: int) -> Backend:
     if named := context.push.policies.kubernetes_by_host.get(host.name):
         context.depend_on(named)
         namespace, selector = named.name.namespace, named.spec.selector

@@ -17,7 +17,7 @@ from envoy.extensions.network.dns_resolver.cares.v3.cares_dns_resolver_pb2 impor
 from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpProtocolOptions
 
 from kvstore.extensions.mesh.credentials import Credential
-from kvstore.extensions.mesh.envoy.backends import Backend, Port
+from kvstore.extensions.mesh.envoy.backends import Backend, Port, is_from_other_namespace
 from kvstore.extensions.mesh.envoy.endpoints import IN_MESH
 from kvstore.extensions.mesh.envoy.filters import DNS_CACHE
 from kvstore.extensions.mesh.envoy.limits import CONNECT_TIMEOUT_MS
@@ -38,6 +38,7 @@ from kvstore.extensions.mesh.envoy.traffic_policy import (
     outlier_detection,
     panic_threshold,
 )
+from kvstore.extensions.mesh.names import identity_of
 from kvstore.extensions.mesh.resources.common_types import Protocol, protocol_of
 from kvstore.extensions.mesh.resources.registry_entries import Resolution
 from kvstore.extensions.mesh.resources.traffic import (
@@ -198,7 +199,8 @@ def _encrypt(
         return
     accounts = backend.identities(*context.push.policies.domains)
     sni = f"outbound_.{cluster_name.port}_.{cluster_name.subset}_.{cluster_name.host}"
-    mutual = upstream_mutual_tls(context.client.identity, accounts, sni)
+    accepted = accounts or _default_identities(context, backend)
+    mutual = upstream_mutual_tls(context.client.identity, accepted, sni)
     if tls:
         cluster.transport_socket.CopyFrom(mutual)
     elif accounts and context.client.identity and not (backend.entry and backend.entry.is_external):
@@ -208,6 +210,18 @@ def _encrypt(
             name="mutual-tls", match=_MUTUAL_TLS_MATCH, transport_socket=mutual
         )
         cluster.transport_socket_matches.add(name="plain", match=_ANY, transport_socket=_PLAINTEXT)
+
+
+def _default_identities(context: TranslationContext, backend: Backend) -> list[str]:
+    """Returns the identities to accept from endpoints that declare none. An empty list accepts all.
+
+    Another namespace could otherwise direct the caller, with its identity, to any sidecar.
+    """
+    policies = context.push.policies
+    service = policies.ownership.service_of(backend.host)
+    if service is None or not is_from_other_namespace(context, backend):
+        return []
+    return [identity_of(service, domain) for domain in policies.domains]
 
 
 def _lacks_certificate(tls: ClientTls, client: XdsClient, certificate: Credential | None) -> bool:

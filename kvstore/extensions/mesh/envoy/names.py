@@ -48,7 +48,7 @@ KEY_FILTER: Final = "envoy.filters.http.ext_authz"
 metadata."""
 DEFAULT_PORT: Final = 80
 """The port that is assumed if a caller specifies none."""
-_PORT_MAX: Final = 65_535
+PORT_MAX: Final = 65_535
 _PORT: Final = re.compile(r"[0-9]{1,5}")
 
 
@@ -135,11 +135,11 @@ def split_authority(text: str) -> tuple[str, int]:
 def port_number(text: str) -> int:
     """Parses a port number, or returns 0 if it is invalid."""
     found = int(text) if _PORT.fullmatch(text) else 0
-    return found if found <= _PORT_MAX else 0
+    return found if found <= PORT_MAX else 0
 
 
 def _port(text: str, name: str) -> int:
     found = port_number(text)
     if not found:
-        raise ValidationError(f"invalid port in {name!r:.300}; must be between 1 and {_PORT_MAX}")
+        raise ValidationError(f"invalid port in {name!r:.300}; must be between 1 and {PORT_MAX}")
     return found

@@ -49,6 +49,8 @@ The object `gateway` contains:
     trusted_hops       1: the number of proxies trusted to report the client address and scheme
     proxy_protocol     true if connections start with a PROXY protocol header
     headers_kib        120: the request header size limit
+    tcp_ports          {"first": 20000, "last": 20999}: the ports that the services of other
+                       namespaces may have
     without_cluster    "refuse" or "allow": how to handle a request if no member responds to the
                        API key check
 """
@@ -63,7 +65,7 @@ from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
 from kvstore.extensions.mesh.envoy.limits import HEADERS_KIB_MAX, TRUSTED_HOPS_MAX
-from kvstore.extensions.mesh.envoy.names import CALL, port_number
+from kvstore.extensions.mesh.envoy.names import CALL, PORT_MAX, port_number
 from kvstore.extensions.mesh.names import Scope, parse_host
 from kvstore.extensions.mesh.policy.policies import Caller
 from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS
@@ -136,6 +138,8 @@ class GatewaySettings:
     """The request header size limit, or 0 for the default."""
     published: frozenset[ServiceName] | None = None
     """The services of `--publish`. None gives every service a built-in host name."""
+    tcp_ports: range | None = None
+    """The ports of `--tcp-ports`. None for a gateway of version 1.1, which does not report them."""
 
 
 def settings_of(fields: Mapping[str, Any]) -> GatewaySettings | None:
@@ -179,6 +183,7 @@ def settings_of(fields: Mapping[str, Any]) -> GatewaySettings | None:
         ),
         takes_proxy_protocol=fields.get("proxy_protocol") is True,
         headers_kib=_count(fields, "headers_kib", HEADERS_KIB_MAX),
+        tcp_ports=_port_range(_field(fields, "tcp_ports", dict)),
         published=(
             frozenset(map(_service, _field(fields, "publish", list)))
             if "publish" in fields
@@ -190,6 +195,12 @@ def settings_of(fields: Mapping[str, Any]) -> GatewaySettings | None:
 def _service(text: Any) -> ServiceName:
     namespace, _, service = str(text).partition("/")
     return ServiceName(check_label(namespace, "namespace"), check_label(service, "service"))
+
+
+def _port_range(fields: Mapping[str, Any]) -> range | None:
+    if not fields:
+        return None
+    return range(_count(fields, "first", PORT_MAX), _count(fields, "last", PORT_MAX) + 1)
 
 
 def _count(fields: Mapping[str, Any], name: str, maximum: int) -> int:

@@ -211,8 +211,11 @@ class Translation:
         return replace(client, **reduced)
 
     def _is_configured(self, host: str) -> bool:
-        """Returns whether any resource names a host, even if only for some namespaces."""
+        """Returns whether any resource names a host, even if only for some namespaces, or may give
+        it a socket file, which only some namespaces use."""
         policies = self._push.policies
+        if policies.has_socket_files:
+            return True
         about = (policies.routes_by_host, policies.rules_by_host, policies.entries_by_host)
         return host in policies.entries_by_address or any(each.of(host) for each in about)
 

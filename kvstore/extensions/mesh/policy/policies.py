@@ -201,6 +201,10 @@ class Policies:
         """ServiceEntries by an address that maps to their endpoints. With resolution NONE, the
         address is the endpoint itself and is not indexed."""
         self.workload_entries: Final = of_kind(found, Endpoint)
+        self.has_socket_files: Final = any(
+            each.spec.address.startswith("unix://") for each in self.workload_entries
+        )
+        """Whether a WorkloadEntry names a socket file."""
         self.workload_entries_by_app: Final = group_by_key(
             ((each.name.namespace, app), each)
             for each in self.workload_entries

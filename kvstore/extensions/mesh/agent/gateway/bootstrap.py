@@ -51,6 +51,7 @@ def bootstrap(
     empty.
     """
     pair = {"certificate": certificate, "key": certificate}
+    tcp_ports = gateway_config.tcp_ports
     gateway_metadata = {
         "listen": [
             {"at": format_address(each.ip, each.port), **(pair if each.is_secure else {})}
@@ -68,6 +69,7 @@ def bootstrap(
         ),
         "proxy_protocol": gateway_config.takes_proxy_protocol,
         "headers_kib": gateway_config.headers_kib,
+        "tcp_ports": {"first": min(tcp_ports, default=0), "last": max(tcp_ports, default=0)},
     }
     collector = parse_collector(gateway_config.trace_to) if gateway_config.trace_to else None
     node_info = envoy.node(

@@ -111,11 +111,12 @@ def gateway_ports_of(policies: Policies, client: XdsClient) -> dict[str, Gateway
         for gateway_port in found.values() if f"{EDGE}|{number}" not in found else ():
             if gateway_port.own and gateway_port.own.is_secure is is_secure:
                 gateway_port.well_known = number
-    # The port of another namespace's service yields to every other use of its number.
+    # The port of another namespace's service yields to every other use of its number. Outside
+    # `--tcp-ports`, the number may belong to another process on the gateway's host.
     gateways = sorted(selected(policies, client.caller), key=lambda it: _is_guest(it, client))
     for gateway in gateways:
         for server in gateway.spec.servers:
-            if _is_guest(gateway, client) and _is_taken(server.port, found.values()):
+            if _is_guest(gateway, client) and not _is_free(server.port, settings, found.values()):
                 continue
             for gateway_port in _ports_for(server, settings, found):
                 gateway_port.servers.append(BoundServer(gateway, server))
@@ -126,8 +127,10 @@ def _is_guest(gateway: MeshResource[Gateway], client: XdsClient) -> bool:
     return is_service_port(gateway) and not is_visible(gateway.spec.namespaces, client.namespace)
 
 
-def _is_taken(number: int, ports: Iterable[GatewayPort]) -> bool:
-    return any(number in (each.port, each.well_known) and not each.is_udp for each in ports)
+def _is_free(number: int, settings: GatewaySettings, ports: Iterable[GatewayPort]) -> bool:
+    if settings.tcp_ports is not None and number not in settings.tcp_ports:
+        return False
+    return not any(number in (each.port, each.well_known) and not each.is_udp for each in ports)
 
 
 def _ports_for(

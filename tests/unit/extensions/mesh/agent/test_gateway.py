@@ -229,6 +229,15 @@ def test_node_metadata() -> None:
     assert found.gateway.allows_without_cluster
 
 
+def test_node_reports_the_range_of_tcp_ports() -> None:
+    node_metadata = pytest.importorskip(
+        "kvstore.extensions.mesh.envoy.node_metadata", reason="xds-protos is missing"
+    )
+    node = build_bootstrap(tcp_ports=range(20000, 21000))["node"]
+    found = node_metadata.client_of_node(node["id"], node["metadata"]).gateway
+    assert found.tcp_ports == range(20000, 21000)
+
+
 def test_resource_limits_and_trusted_hops() -> None:
     node_metadata = pytest.importorskip(
         "kvstore.extensions.mesh.envoy.node_metadata", reason="xds-protos is missing"

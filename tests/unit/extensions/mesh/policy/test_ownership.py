@@ -246,13 +246,58 @@ def test_no_detour_exposes_another_namespaces_service() -> None:
         assert [each.direct_response.status for each in routes.http] == [500]
 
 
-@pytest.mark.parametrize(("port", "owners"), [(20001, ["shop"]), (20002, []), (8080, []), (80, [])])
+@pytest.mark.parametrize(
+    ("port", "owners"), [(20001, ["shop"]), (20002, []), (8080, []), (80, []), (30000, [])]
+)
 def test_port_of_a_service_takes_no_port_that_is_in_use(port: int, owners: list[str]) -> None:
     """The older resource of `shop` is edited to name the port."""
     theirs = dict(port_resources(ServiceName("shop", "db"), 5432, port))
     own = dict(port_resources(ServiceName("pay", "db"), 5432, 20002))
     policies = stored(theirs | own, dict.fromkeys(theirs, 50))
-    node = gateway_metadata("0.0.0.0:8080") | {"metadata": dict((TCP_LABEL,))}
+    node = gateway_metadata("0.0.0.0:8080", tcp_ports={"first": 80, "last": 20999})
+    node["metadata"] = dict((TCP_LABEL,))
     ports = gateway_ports_of(policies, client_of_node("edge/gateway/1", {"kvstore": node}))
     found = [it.gateway.name.namespace for each in ports.values() for it in each.servers]
     assert found == ["pay", *owners]
+
+
+def built_for(namespace: str, kind: ResourceType, *resources: AnyResource) -> bytes:
+    """Returns the cluster or the endpoints of `web.shop`, for a caller in a namespace."""
+    translation = Translation(Policies(resources), services())
+    client = client_of_node(f"{namespace}/caller/1", {"kvstore": {"identity": "/identity"}})
+    name = "outbound|80||web.shop.svc.cluster.local"
+    found = translation.build(kind, name, translation.sharing(kind, name, client)).resource
+    return found.body if found else b""
+
+
+@pytest.mark.parametrize(
+    ("kind", "spec"),
+    [
+        ("we", "address: unix:///run/app.sock\nlabels: {app: web}"),
+        (
+            "se",
+            (
+                f"hosts: [web.shop.svc.cluster.local]\n{PORTS}\nresolution: STATIC\n"
+                "endpoints: [{address: 'unix:///run/app.sock'}]"
+            ),
+        ),
+    ],
+)
+def test_socket_file_is_an_endpoint_only_for_its_own_namespace(kind: str, spec: str) -> None:
+    resource = document(kind, spec)
+    assert b"/run/app.sock" in built_for("shop", ResourceType.ENDPOINTS, resource)
+    assert b"/run/app.sock" not in built_for("edge", ResourceType.ENDPOINTS, resource)
+
+
+def test_other_namespaces_callers_accept_only_the_identity_of_the_service() -> None:
+    """The entry may have the address of any namespace's sidecar."""
+    host = "web.shop.svc.cluster.local"
+    endpoints = "resolution: STATIC\nendpoints: [{address: 10.0.0.2}]"
+    resources = (
+        document("se", f"hosts: [{host}]\n{PORTS}\n{endpoints}"),
+        document("dr", f"host: {host}\ntrafficPolicy: {{tls: {{mode: ISTIO_MUTUAL}}}}"),
+    )
+    for namespace, is_restricted in (("edge", True), ("shop", False)):
+        cluster = built_for(namespace, ResourceType.CLUSTER, *resources)
+        assert b"ROOTCA" in cluster
+        assert (b"spiffe://cluster.local/ns/shop/sa/web" in cluster) is is_restricted
