@@ -108,16 +108,18 @@ class ApplyResponse(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., accepted: _Optional[bool] = ..., documents: _Optional[_Iterable[_Union[Applied, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[Problem, _Mapping]]] = ...) -> None: ...
 
 class GetRequest(_message.Message):
-    __slots__ = ("kind", "namespace", "name", "with_status")
+    __slots__ = ("kind", "namespace", "name", "with_status", "hosts_for")
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     WITH_STATUS_FIELD_NUMBER: _ClassVar[int]
+    HOSTS_FOR_FIELD_NUMBER: _ClassVar[int]
     kind: str
     namespace: str
     name: str
     with_status: bool
-    def __init__(self, kind: _Optional[str] = ..., namespace: _Optional[str] = ..., name: _Optional[str] = ..., with_status: _Optional[bool] = ...) -> None: ...
+    hosts_for: str
+    def __init__(self, kind: _Optional[str] = ..., namespace: _Optional[str] = ..., name: _Optional[str] = ..., with_status: _Optional[bool] = ..., hosts_for: _Optional[str] = ...) -> None: ...
 
 class Document(_message.Message):
     __slots__ = ("name", "value", "subject", "problem", "create_revision", "mod_revision", "generation", "status")
@@ -140,12 +142,34 @@ class Document(_message.Message):
     def __init__(self, name: _Optional[_Union[DocumentName, _Mapping]] = ..., value: _Optional[bytes] = ..., subject: _Optional[str] = ..., problem: _Optional[str] = ..., create_revision: _Optional[int] = ..., mod_revision: _Optional[int] = ..., generation: _Optional[int] = ..., status: _Optional[bytes] = ...) -> None: ...
 
 class GetResponse(_message.Message):
-    __slots__ = ("revision", "documents")
+    __slots__ = ("revision", "documents", "declared")
     REVISION_FIELD_NUMBER: _ClassVar[int]
     DOCUMENTS_FIELD_NUMBER: _ClassVar[int]
+    DECLARED_FIELD_NUMBER: _ClassVar[int]
     revision: int
     documents: _containers.RepeatedCompositeFieldContainer[Document]
-    def __init__(self, revision: _Optional[int] = ..., documents: _Optional[_Iterable[_Union[Document, _Mapping]]] = ...) -> None: ...
+    declared: DeclaredHosts
+    def __init__(self, revision: _Optional[int] = ..., documents: _Optional[_Iterable[_Union[Document, _Mapping]]] = ..., declared: _Optional[_Union[DeclaredHosts, _Mapping]] = ...) -> None: ...
+
+class DeclaredHosts(_message.Message):
+    __slots__ = ("hosts",)
+    class Port(_message.Message):
+        __slots__ = ("name", "number")
+        NAME_FIELD_NUMBER: _ClassVar[int]
+        NUMBER_FIELD_NUMBER: _ClassVar[int]
+        name: str
+        number: int
+        def __init__(self, name: _Optional[str] = ..., number: _Optional[int] = ...) -> None: ...
+    class Host(_message.Message):
+        __slots__ = ("name", "ports")
+        NAME_FIELD_NUMBER: _ClassVar[int]
+        PORTS_FIELD_NUMBER: _ClassVar[int]
+        name: str
+        ports: _containers.RepeatedCompositeFieldContainer[DeclaredHosts.Port]
+        def __init__(self, name: _Optional[str] = ..., ports: _Optional[_Iterable[_Union[DeclaredHosts.Port, _Mapping]]] = ...) -> None: ...
+    HOSTS_FIELD_NUMBER: _ClassVar[int]
+    hosts: _containers.RepeatedCompositeFieldContainer[DeclaredHosts.Host]
+    def __init__(self, hosts: _Optional[_Iterable[_Union[DeclaredHosts.Host, _Mapping]]] = ...) -> None: ...
 
 class DeleteRequest(_message.Message):
     __slots__ = ("documents", "files", "namespace")

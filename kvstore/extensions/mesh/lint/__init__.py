@@ -6,7 +6,7 @@ that were found while parsing each resource (`MeshResource.remarks`).
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from kvstore.extensions.mesh.lint.access import check_access
@@ -26,6 +26,7 @@ from kvstore.extensions.mesh.names import DOMAIN, Scope
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.workloads import ServiceView
 from kvstore.extensions.mesh.resources.model import AnyResource
+from kvstore.model.fields import ServiceName
 
 __all__ = ("LintWarning", "ClientType", "check", "unsupported")
 
@@ -44,12 +45,15 @@ _CHECKS: Final = (
 
 
 def check(
-    resources: Iterable[AnyResource], services: Iterable[ServiceView], domain: str = DOMAIN
+    resources: Iterable[AnyResource],
+    services: Iterable[ServiceView],
+    domain: str = DOMAIN,
+    may_read: Callable[[ServiceName], bool] | None = None,
 ) -> list[LintWarning]:
     """Returns the warnings for all active resources, in resource order. `services` must contain
-    every registered service."""
+    every registered service. References to those that fail `may_read` are not checked."""
     policies = Policies(resources, Scope(domain=domain))
-    directory = HostDirectory(policies, services)
+    directory = HostDirectory(policies, services, may_read)
     found = {(each.resource.key, each.field, each.text): each for each in _all(policies, directory)}
     order = {each.key: at for at, each in enumerate(policies.resources)}
     # Checks may see a resource with its defaults filled in.

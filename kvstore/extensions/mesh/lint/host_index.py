@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import cached_property
 from typing import NamedTuple
 
@@ -32,18 +32,33 @@ class KnownHost(NamedTuple):
 
     ports: tuple[ServicePort, ...]
     workloads: tuple[Workload, ...] | None
-    """None if the host is resolved through DNS."""
+    """None if the host is resolved through DNS, or if the user may not read it."""
 
 
 class HostDirectory:
     """An index of all existing hosts."""
 
-    def __init__(self, policies: Policies, services: Iterable[ServiceView]) -> None:
+    def __init__(
+        self,
+        policies: Policies,
+        services: Iterable[ServiceView],
+        may_read: Callable[[ServiceName], bool] | None = None,
+    ) -> None:
         self.services = {each.name: each for each in services}
         self._policies = policies
+        self.may_read = may_read or (lambda _: True)
+        """Whether the user who gets the warnings may read a service."""
+        self._namespaces = {each.namespace for each in self.services}
 
     def lookup(self, host: Host, namespace: str) -> KnownHost | None:
-        """Returns a host's ports and workloads, or None if it does not exist for a namespace."""
+        """Returns a host's ports and workloads, or None if it does not exist for a namespace.
+
+        A service that the user may not read is reported as existing, as at a proxy. That requires a
+        namespace with services, so that `example.com` remains unknown.
+        """
+        service = host.service
+        if service and service.namespace in self._namespaces and not self.may_read(service):
+            return KnownHost((), None)
         if named := self._policies.kubernetes_by_host.get(host.name):
             return KnownHost(named.spec.ports, (*self._selected_by(named), *self._of_slices(named)))
         own = self._of_service(host.service) if host.service else None

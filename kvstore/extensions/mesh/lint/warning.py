@@ -61,7 +61,11 @@ def unknown_host(host: Host, directory: HostDirectory) -> str:
     if host.service is None:
         return f"unknown host {host.name}; add a ServiceEntry for it"
     text = f"service {host.service.service} is not registered in {host.service.namespace}"
-    other = sorted(name for name in directory.services if name.service == host.service.service)
+    other = sorted(
+        name
+        for name in directory.services
+        if name.service == host.service.service and directory.may_read(name)
+    )
     if other:
         return (
             f"{text} (did you mean "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from enum import StrEnum
 from typing import NamedTuple
@@ -18,6 +18,7 @@ from kvstore.extensions.mesh.names import Scope
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.workloads import ServiceView
 from kvstore.extensions.mesh.resources.model import LATER_KINDS, AnyResource
+from kvstore.model.fields import ServiceName
 from kvstore.model.names import ValidationError
 
 
@@ -120,9 +121,10 @@ def warnings(
     active: Sequence[AnyResource],
     services: Iterable[ServiceView],
     domain: str,
+    may_read: Callable[[ServiceName], bool] | None = None,
 ) -> list[LintWarning]:
     """Returns the lint warnings that all resources would have once the applied ones are active."""
-    return check(_once_applied(applied, active), services, domain)
+    return check(_once_applied(applied, active), services, domain, may_read)
 
 
 def conflicts(

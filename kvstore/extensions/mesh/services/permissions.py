@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import difflib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from kvstore.api.access import AccessApi
@@ -120,6 +121,8 @@ class MeshState(NamedTuple):
     domain: str
     vacant: frozenset[ServiceName] = frozenset()
     """Services that once had instances and now have none."""
+    may_read: Callable[[ServiceName], bool] | None = None
+    """Selects the services about which warnings may tell anything. None selects all."""
 
     def push_context(self) -> PushContext:
         """Builds the push context that proxies are configured from. This is slow."""
@@ -174,4 +177,4 @@ async def view_of(
         config.domain,
         frozenset(name for name in vacant if may_read(permissions, name)),
     )
-    return UserView(actual, readable)
+    return UserView(actual._replace(may_read=partial(may_read, permissions)), readable)

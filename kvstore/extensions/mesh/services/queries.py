@@ -26,6 +26,8 @@ from kvstore.extensions.mesh.manifests.apply_plan import LoadResult, load
 from kvstore.extensions.mesh.manifests.kinds import kind_of
 from kvstore.extensions.mesh.manifests.parser import Problem
 from kvstore.extensions.mesh.names import ResourceName, Scope, resource_key
+from kvstore.extensions.mesh.policy.declared_hosts import declared_hosts
+from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.workloads import service_view
 from kvstore.extensions.mesh.proxies import GatewayAcks, Proxy
 from kvstore.extensions.mesh.resources.common_types import GATEWAY_SERVICE
@@ -56,7 +58,9 @@ from kvstore.model.instances import is_routable
 from kvstore.model.names import MESH_PREFIX, ValidationError, check_label
 from kvstore.pb import mesh_pb2 as pb
 from kvstore.registry.authorization import may_read
+from kvstore.registry.visibility import may_read_any_service
 from kvstore.store.member.indexes.key_change import StoredKey
+from kvstore.store.statemachine.auth.permissions import UserPermissions
 from kvstore.store.statemachine.auth.principal import Principal
 
 
@@ -108,7 +112,14 @@ class MeshQueries:
             permit_listing(self._access, call.principal, kind, namespace)
         if request.with_status:
             await self._status.add(resources, snapshot, by_key, call.principal)
-        return pb.GetResponse(revision=self._registry.revision, documents=resources)
+        response = pb.GetResponse(revision=self._registry.revision, documents=resources)
+        if request.hosts_for:
+            callers = check_label(request.hosts_for, "namespace")
+            permissions = self._access.permissions(call.principal)
+            if permissions is None or may_read_any_service(permissions, callers):
+                find = partial(_declared_hosts, snapshot.policies, callers, permissions)
+                response.declared.CopyFrom(await self._threads.run(find))
+        return response
 
     # ---- lint ----------------------------------------------------------------------------------
 
@@ -204,6 +215,20 @@ def _matching_resources(
             )
 
 
+def _declared_hosts(
+    policies: Policies, namespace: str, permissions: UserPermissions | None
+) -> pb.DeclaredHosts:
+    """Returns the declared hosts to which a user's proxies in a namespace can send requests."""
+    found = pb.DeclaredHosts()
+    for host, ports in declared_hosts(policies.resources, policies.ownership, namespace).items():
+        service = policies.ownership.service_of(host)
+        if service is None or may_read(permissions, service):
+            message = found.hosts.add(name=host.name)
+            for name, number in ports.items():
+                message.ports.add(name=name, number=number)
+    return found
+
+
 def _name(key: bytes) -> Any:
     """Returns a resource's name, or the raw key if it is invalid, because clients can write
     arbitrary keys under the prefix."""
@@ -233,7 +258,7 @@ def _lint_stored(namespace: str, view: UserView) -> tuple[int, list[Any]]:
     results = [
         messages.problem_message(Problem("", 0, it.field, it.text, True, str(it.resource)))
         for it in warnings_for(
-            view, lambda state: check(state.resources, state.views(), state.domain)
+            view, lambda state: check(state.resources, state.views(), state.domain, state.may_read)
         )
         if it.resource.key in keys
     ]

@@ -46,7 +46,9 @@ def warnings_for(
 
 def manifest_warnings(view: UserView, applied: Sequence[ParsedResource]) -> list[Problem]:
     """Returns the warnings that resources would have once they are applied, in file order."""
-    found = warnings_for(view, lambda it: warnings(applied, it.resources, it.views(), it.domain))
+    found = warnings_for(
+        view, lambda it: warnings(applied, it.resources, it.views(), it.domain, it.may_read)
+    )
     return problems_of(applied, found)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
@@ -17,6 +17,7 @@ from kvstore.base.async_import import load
 from kvstore.base.tasks import shielded
 from kvstore.client import KvError, mesh
 from kvstore.client.aio import AsyncClient
+from kvstore.client.call import Effect, Unary, as_is
 from kvstore.client.registry import Health, Selection
 from kvstore.extensions.mesh.agent.envoy.addresses import format_address
 from kvstore.extensions.mesh.agent.sidecar.bootstrap import Outbound
@@ -34,13 +35,11 @@ from kvstore.extensions.mesh.names import (
     resource_key,
 )
 from kvstore.extensions.mesh.resources.common_types import (
-    ServicePort,
     application_ports,
-    is_visible,
     protocol_of,
 )
-from kvstore.extensions.mesh.resources.registry_entries import KubernetesService, ServiceEntry
 from kvstore.model.names import ValidationError
+from kvstore.pb import mesh_pb2 as pb
 
 _LOG = logging.getLogger(__name__)
 
@@ -237,15 +236,8 @@ class ServiceEntryHosts:
 
     async def _refresh(self) -> None:
         try:
-            resources = [
-                resource for kind in _KINDS for resource in await self._list_resources(kind)
-            ]
-            await load("kvstore.extensions.mesh.manifests.parser")
-            await load("kvstore.extensions.mesh.policy.ownership")
-            self._ports = {
-                name: {each.name or str(each.number): each.number for each in ports}
-                for name, ports in self._read(reversed(resources))
-            }
+            hosts = await self._hosts_from_member()
+            self._ports = await self._hosts_from_resources() if hosts is None else hosts
         except KvError as error:
             _LOG.debug("cannot list ServiceEntry and Service resources: %s", error.explanation)
         finally:
@@ -266,9 +258,25 @@ class ServiceEntryHosts:
             return []
         return list(response.documents)
 
-    def _read(self, messages: Iterable[Any]) -> Iterator[tuple[str, tuple[ServicePort, ...]]]:
-        """Yields the hosts that apply to this namespace, with their ports."""
+    async def _hosts_from_member(self) -> dict[str, dict[str, int]] | None:
+        """Returns the hosts, including those of resources that the user may not read, or None if
+        the member does not provide them."""
+        request = pb.GetRequest(kind="serviceentry", hosts_for=self._namespace)
+        response = await self._client.call(Unary.of(request, Effect.READ, as_is, LOOKUP_TIMEOUT_S))
+        if not response.HasField("declared"):
+            return None
+        return {
+            host.name: {port.name: port.number for port in host.ports}
+            for host in response.declared.hosts
+        }
+
+    async def _hosts_from_resources(self) -> dict[str, dict[str, int]]:
+        """Returns the hosts of the resources that the user may read."""
+        messages = [each for kind in _KINDS for each in await self._list_resources(kind)]
+        await load("kvstore.extensions.mesh.manifests.parser")
+        await load("kvstore.extensions.mesh.policy.declared_hosts")
         from kvstore.extensions.mesh.manifests.parser import decode
+        from kvstore.extensions.mesh.policy.declared_hosts import declared_hosts
         from kvstore.extensions.mesh.policy.ownership import Ownership
 
         resources = []
@@ -276,12 +284,5 @@ class ServiceEntryHosts:
             key = resource_key(each.name.kind, ResourceName(each.name.namespace, each.name.name))
             with suppress(ValidationError):  # members report invalid resources
                 resources.append(decode(key, each.value))
-        ownership = Ownership(resources)
-        for resource in resources:
-            spec = resource.spec
-            if isinstance(spec, KubernetesService):
-                yield spec.host.name, spec.ports
-            elif isinstance(spec, ServiceEntry) and is_visible(spec.export_to, self._namespace):
-                for host in spec.hosts:
-                    if ownership.origin_of(resource, host, self._namespace) is not None:
-                        yield host.name, spec.ports
+        hosts = declared_hosts(resources, Ownership(resources), self._namespace)
+        return {host.name: ports for host, ports in hosts.items()}

@@ -6,7 +6,6 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import dns.message
@@ -34,6 +33,7 @@ from kvstore.extensions.mesh.agent.transparent.rules import (
     rules,
     shared_rules,
 )
+from kvstore.pb import mesh_pb2
 from tests.support.event_loops import on_loop, run_simulated
 
 PAYMENT = Instance(service="payment", address="10.0.0.5", ports={"http": 8080, "tcp-admin": 9})
@@ -63,10 +63,10 @@ class FakeCluster:
     async def call(self, operation: Any) -> Any:
         if self.is_unavailable:
             raise UnavailableError("unreachable")
-        name = SimpleNamespace(kind="serviceentry", namespace="default", name="api")
+        name = mesh_pb2.DocumentName(kind="serviceentry", namespace="default", name="api")
         is_about_entries = operation.request.kind == "serviceentry"
-        documents = [SimpleNamespace(name=name, value=ENTRY)] if is_about_entries else []
-        return SimpleNamespace(documents=documents)
+        documents = [mesh_pb2.Document(name=name, value=ENTRY)] if is_about_entries else []
+        return mesh_pb2.GetResponse(documents=documents)
 
 
 def with_hosts(work: Callable[[Hosts, FakeCluster, list[Outbound]], Awaitable[None]]) -> None:

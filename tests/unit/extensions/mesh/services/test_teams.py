@@ -13,6 +13,8 @@ from kvstore.client import Client, KvError, mesh, users
 from kvstore.client.aio import AsyncClient
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.extensions.mesh.agent.sidecar.outbound import cluster_addresses
+from kvstore.extensions.mesh.agent.transparent.hosts import ServiceEntryHosts
+from kvstore.extensions.mesh.names import Host
 from kvstore.extensions.mesh.resources.common_types import TLS_MODE
 from kvstore.extensions.mesh.traffic_stats import (
     SHARED_CHANNEL,
@@ -134,6 +136,43 @@ def test_lint_takes_an_unreadable_gateway_into_account(clients: dict[str, Client
     assert "does not serve pay.example.com for the namespace shop" in warnings
     assert "internal" not in warnings
     assert not [each for each in clients["viewer"].call(mesh.lint()).problems if not each.target]
+
+
+def test_lint_does_not_tell_whether_an_unreadable_service_exists(
+    clients: dict[str, Client],
+) -> None:
+    def warnings(user: str, host: str) -> str:
+        spec = f"{{hosts: [web], http: [{{route: [{{destination: {{host: {host}}}}}]}}]}}"
+        return apply(clients[user], "shop", "VirtualService", spec)
+
+    assert warnings("shop", "ledger.pay") == warnings("shop", "missing.pay") == ""
+    assert "not registered in pay" in warnings("root", "missing.pay")
+    assert "not registered in com" in warnings("shop", "example.com")
+    assert warnings("shop", "ledger").startswith("service ledger is not registered in shop;")
+
+
+def test_transparent_agent_resolves_the_hosts_that_others_share(
+    member: MemberThread, clients: dict[str, Client]
+) -> None:
+    hosts = {
+        "shared.example.com": ("istio-system", {"tcp": 5432}),
+        "api.pay.svc.cluster.local": ("pay", {"tcp": 5432}),
+        "ledger.pay.svc.cluster.local": ("pay", {}),
+        "private.example.com": ("pay", {}),
+    }
+    for name, (namespace, _) in hosts.items():
+        spec = f"{{hosts: [{name}], ports: [{{number: 5432, name: tcp}}], resolution: DNS}}"
+        apply(clients["root"], namespace, "ServiceEntry", spec, name.partition(".")[0])
+
+    async def check() -> None:
+        async with AsyncClient(member.address, user="shop", password="shop") as client:
+            await client.get("/namespaces/shop/a")  # The login may outlast a lookup's timeout.
+            found = ServiceEntryHosts("shop", client)
+            for name, (_, ports) in hosts.items():
+                assert await found.ports(Host(name)) == ports
+            assert not await ServiceEntryHosts("blog", client).ports(Host("shared.example.com"))
+
+    asyncio.run(check())
 
 
 def test_lists_show_what_the_user_may_read(
