@@ -223,7 +223,7 @@ class LocalNode:
             self._write(kind, payload, done, principal)
 
     async def write_async(
-        self, kind: int, payload: bytes, principal: Principal | None = None
+        self, kind: int, payload: bytes, principal: Principal | None = None, peer: str = ""
     ) -> Any:
         return await awaited(lambda done: self.write(kind, payload, done, principal))
 
