@@ -65,6 +65,6 @@ def test_completion_of_kinds_and_names(tmp_path: Path) -> None:
     )
     with member_thread(tmp_path) as member:
         assert member.type("mesh apply -f -", document).exit_code == 0
-        assert completed(["get", "s"], member.address) == ["serviceentry", "service"]
+        assert completed(["get", "s"], member.address) == ["serviceentry", "service", "sidecar"]
         assert completed(["get", "pa", ""], member.address) == ["strict"]
         assert completed(["get", "vs", ""], member.address) == []
