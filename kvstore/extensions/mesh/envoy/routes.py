@@ -427,11 +427,12 @@ class RouteBuilder:
         if len(targets) == 1:
             action.cluster = self._cluster(targets[0][0].destination, self.clusters)
             return
+        headers_differ = _headers_differ(route)
         for target, weight in targets:
             built = WeightedCluster.ClusterWeight(
                 name=self._cluster(target.destination, self.clusters), weight=number(weight)
             )
-            if _headers_differ(route):
+            if headers_differ:
                 _change_headers(built, _combined(route.headers, target.headers))
                 built.host_rewrite_literal = target.headers.host
             action.weighted_clusters.clusters.append(built)

@@ -26,6 +26,8 @@ from kvstore.extensions.mesh.resources.routing import (
     Redirect,
     RegexRewrite,
     Rewrite,
+    check_added_headers,
+    check_response_headers,
 )
 from kvstore.extensions.mesh.schema.fields import (
     Field,
@@ -36,6 +38,7 @@ from kvstore.extensions.mesh.schema.fields import (
     Reader,
     Scalar,
 )
+from kvstore.extensions.mesh.schema.formats import check_regex
 from kvstore.extensions.mesh.schema.scalars import (
     FLAG,
     HEADER,
@@ -104,6 +107,7 @@ _CHANGES: Final = Message(
         Field("add", ListOf(_HEADER_VALUE), "append headers"),
         Field("remove", ListOf(HEADER), "remove headers"),
     ),
+    check=check_added_headers,
 )
 
 
@@ -111,6 +115,7 @@ def _headers(request: HeaderChanges, response: HeaderChanges) -> Headers:
     """Builds `Headers`, moving `host` into its own attribute because it needs a host rewrite."""
     if "host" in request.add or "host" in request.remove:
         raise ValueError("the host header cannot be added or removed; use set or URLRewrite")
+    check_response_headers(response)
     plain = {name: value for name, value in request.set.items() if name != "host"}
     host = request.set.get("host", "")
     return Headers(HeaderChanges(plain, request.add, request.remove), response, host)
@@ -265,7 +270,9 @@ def _origin(node: SourceNode, _reader: Reader) -> StringMatch:
         )
     if "*" not in text:
         return StringMatch(Match.EXACT, text)
-    return StringMatch(Match.REGEX, ".*".join(re.escape(part) for part in text.split("*")))
+    pattern = ".*".join(re.escape(part) for part in text.split("*"))
+    check_regex(pattern)
+    return StringMatch(Match.REGEX, pattern)
 
 
 def _cors(

@@ -19,7 +19,14 @@ from kvstore.extensions.mesh.gateway_api.reference_fields import (
 )
 from kvstore.extensions.mesh.gateway_api.values import Backend, RankedMatch, Route, Rule
 from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
-from kvstore.extensions.mesh.resources.routing import DEFAULT_RETRIES, HttpMatch, HttpRoute, Retries
+from kvstore.extensions.mesh.resources.routing import (
+    DEFAULT_RETRIES,
+    TARGETS_MAX,
+    HttpMatch,
+    HttpRoute,
+    Retries,
+    parameter_name,
+)
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,
@@ -37,6 +44,7 @@ from kvstore.extensions.mesh.schema.scalars import (
     TEXT,
     choice,
     number,
+    one_line,
 )
 
 _PERSISTENCE: Final = "use a DestinationRule with loadBalancer.consistentHash.httpCookie"
@@ -67,7 +75,8 @@ def _value_message(title: str, name: Scalar) -> Message:
 
 
 _HEADER_MATCH: Final = _value_message("HTTPHeaderMatch", HEADER)
-_PARAMETER_MATCH: Final = _value_message("HTTPQueryParamMatch", TEXT)
+_PARAMETER_NAME: Final = Scalar("string", lambda node, _: parameter_name(one_line(node.text())))
+_PARAMETER_MATCH: Final = _value_message("HTTPQueryParamMatch", _PARAMETER_NAME)
 
 
 def _first(pairs: tuple[tuple[str, StringMatch], ...]) -> dict[str, StringMatch]:
@@ -310,7 +319,7 @@ _HTTP_RULE: Final = Message(
         _NAME,
         Field("matches", ListOf(_HTTP_MATCH), _MATCHES),
         Field("filters", HTTP_FILTERS, "request processing"),
-        Field("backendRefs", ListOf(BACKEND), "weighted backends"),
+        Field("backendRefs", ListOf(BACKEND, 0, TARGETS_MAX), "weighted backends"),
         Field("timeouts", _TIMEOUTS, "time limits"),
         Field("retry", _RETRY, "retry policy"),
         Field("sessionPersistence", TEXT, "", unsupported=_PERSISTENCE),
@@ -331,7 +340,7 @@ _GRPC_RULE: Final = Message(
         _NAME,
         Field("matches", ListOf(_GRPC_MATCH), _MATCHES),
         Field("filters", GRPC_FILTERS, "request processing"),
-        Field("backendRefs", ListOf(BACKEND), "weighted backends"),
+        Field("backendRefs", ListOf(BACKEND, 0, TARGETS_MAX), "weighted backends"),
         Field("sessionPersistence", TEXT, "", unsupported=_PERSISTENCE),
     ),
     check=_check_http_rule,
@@ -348,7 +357,12 @@ _STREAM_RULE: Final = Message(
     _stream_rule,
     (
         _NAME,
-        Field("backendRefs", ListOf(STREAM_BACKEND, 1), "weighted backends", required=True),
+        Field(
+            "backendRefs",
+            ListOf(STREAM_BACKEND, 1, TARGETS_MAX),
+            "weighted backends",
+            required=True,
+        ),
     ),
 )
 

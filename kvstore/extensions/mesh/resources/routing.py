@@ -59,6 +59,15 @@ from kvstore.extensions.mesh.schema.scalars import (
 from kvstore.extensions.mesh.schema.unsupported import FIELDS
 
 BODY_BYTES_WARN: Final = 100 * 1024
+TARGETS_MAX: Final = 100
+"""The destinations of one route. A member builds them in one step, for each of its matches."""
+
+# Envoy rejects all routes of a port, including other namespaces', if one exceeds these limits.
+_HEADER_BYTES_MAX: Final = 16_384
+_HEADERS_ADDED_MAX: Final = 250
+"""Envoy allows 1,000 per route, to which a delegate and the gateway also contribute."""
+_PARAMETER_NAME_BYTES_MAX: Final = 1_024
+_WEIGHT_SUM_MAX: Final = 2**32 - 1
 
 # ---- destinations -------------------------------------------------------------------------------
 
@@ -120,7 +129,24 @@ class HeaderChanges:
     remove: Annotated[tuple[str, ...], ListOf(HEADER), "remove headers"] = ()
 
 
-def _check_removed(changes: HeaderChanges, _present: PresentFields) -> None:
+def check_added_headers(changes: HeaderChanges, _present: PresentFields) -> None:
+    """Raises `ValueError` if the headers to set or add exceed Envoy's limits."""
+    added = [*changes.set.items(), *changes.add.items()]
+    if len(added) > _HEADERS_ADDED_MAX:
+        raise ValueError(f"too many headers: {len(added)} (maximum {_HEADERS_ADDED_MAX})")
+    for name, value in added:
+        if max(len(name), len(value.encode())) > _HEADER_BYTES_MAX:
+            raise ValueError(f"header {name:.60} is too long (maximum {_HEADER_BYTES_MAX} bytes)")
+
+
+def check_response_headers(changes: HeaderChanges) -> None:
+    """Raises `ValueError` for changes that Envoy does not allow in a response."""
+    if "host" in (*changes.set, *changes.add, *changes.remove):
+        raise ValueError("the host header of a response cannot be modified")
+
+
+def _check_changes(changes: HeaderChanges, present: PresentFields) -> None:
+    check_added_headers(changes, present)
     if "host" in changes.remove:
         raise FieldError(
             "remove", "the host header cannot be removed; use rewrite.authority to change it"
@@ -132,7 +158,7 @@ _CHANGES: Final = Message(
     "Applied in this order. In values, `%%` is a percent sign and `%REQ(x-user)%` is another "
     "header's value.",
     HeaderChanges,
-    check=_check_removed,
+    check=_check_changes,
 )
 _NONE: Final = HeaderChanges()
 
@@ -149,6 +175,7 @@ class Headers:
 
 def _headers(request: HeaderChanges = _NONE, response: HeaderChanges = _NONE) -> Headers:
     """Builds `Headers`, moving `host` into its own attribute because it needs a host rewrite."""
+    check_response_headers(response)
     plain = HeaderChanges(
         {name: value for name, value in request.set.items() if name != "host"},
         {name: value for name, value in request.add.items() if name != "host"},
@@ -196,7 +223,10 @@ STREAM_TARGET: Final = Message(
 
 
 def check_weights(route: tuple[Target, ...]) -> None:
-    """Raises `FieldError` if no destination of a route would receive traffic."""
+    """Raises `FieldError` if no destination of a route would receive traffic, or if the weights
+    are too large."""
+    if (total := sum(target.weight for target in route)) > _WEIGHT_SUM_MAX:
+        raise FieldError("route", f"the weights add up to {total} (maximum {_WEIGHT_SUM_MAX})")
     if len(route) > 1 and not any(target.weight for target in route):
         raise FieldError("route", "all weights are 0; at least one must be positive")
 
@@ -204,7 +234,7 @@ def check_weights(route: tuple[Target, ...]) -> None:
 # ---- matches ------------------------------------------------------------------------------------
 
 _ALL_PATHS: Final = (StringMatch(Match.PREFIX, "/"), StringMatch(Match.PREFIX, ""))
-_CLAIM: Final = re.compile(r"@request\.auth\.claims(?:\.(.+)|((?:\[[^\[\]]+\])+))")
+_CLAIM: Final = re.compile(r"@request\.auth\.claims(?:\.([^.]+(?:\.[^.]+)*)|((?:\[[^\[\]]+\])+))")
 
 
 def _split_claims(
@@ -220,6 +250,13 @@ def _split_claims(
         else:
             raise FieldError("headers", f"{name:.60}: expected @request.auth.claims[name]")
     return headers, claims
+
+
+def parameter_name(name: str) -> str:
+    """Validates and returns the name of a query parameter. Raises `ValueError`."""
+    if not 0 < len(name.encode()) <= _PARAMETER_NAME_BYTES_MAX:
+        raise ValueError(f"parameter name must have 1 to {_PARAMETER_NAME_BYTES_MAX} bytes")
+    return name
 
 
 def _matched_header(name: str) -> str:
@@ -254,7 +291,7 @@ class HttpMatch:
     scheme: Annotated[StringMatch | None, TEXT_MATCH, "`http` or `https`"] = None
     query_params: Annotated[
         Mapping[str, StringMatch],
-        MapOf(VALUE_MATCH, str, "parameter"),
+        MapOf(VALUE_MATCH, parameter_name, "parameter"),
         '`exact: ""` matches `?name` and `?name=`',
     ] = field(default_factory=dict)
     claims: Mapping[tuple[str, ...], StringMatch] = field(default_factory=dict)
@@ -786,7 +823,7 @@ class HttpRoute:
         tuple[HttpMatch, ...], ListOf(HTTP_MATCH), "alternative matches; default: all requests"
     ] = ()
     route: Annotated[
-        tuple[Target, ...], ListOf(HTTP_TARGET, min_items=1), "weighted destinations"
+        tuple[Target, ...], ListOf(HTTP_TARGET, 1, TARGETS_MAX), "weighted destinations"
     ] = ()
     redirect: Annotated[Redirect | None, REDIRECT, "respond with a redirect"] = None
     direct_response: Annotated[DirectResponse | None, DIRECT_RESPONSE, "send a fixed response"] = (
@@ -913,7 +950,7 @@ class StreamRoute:
     match: tuple[StreamMatch, ...] = ()
     route: Annotated[
         tuple[Target, ...],
-        Field("route", ListOf(STREAM_TARGET, min_items=1), "by weight", required=True),
+        Field("route", ListOf(STREAM_TARGET, 1, TARGETS_MAX), "by weight", required=True),
     ] = ()
 
 

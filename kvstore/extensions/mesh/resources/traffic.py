@@ -38,6 +38,7 @@ from kvstore.extensions.mesh.schema.scalars import (
     decimal,
     label,
     number,
+    one_line,
 )
 from kvstore.extensions.mesh.schema.unsupported import FIELDS, IGNORED
 
@@ -56,13 +57,29 @@ def _table_size(node: SourceNode, _reader: Reader) -> int:
     return size
 
 
+def _cookie_text(node: SourceNode, _reader: Reader) -> str:
+    text = one_line(node.text())
+    if len(text.encode()) > _COOKIE_BYTES_MAX:
+        raise ValueError(f"too long for a cookie (maximum {_COOKIE_BYTES_MAX} bytes)")
+    return text
+
+
+def _cookie_name(node: SourceNode, reader: Reader) -> str:
+    if not node.text():
+        raise ValueError("name must not be empty")
+    return _cookie_text(node, reader)
+
+
+_COOKIE_BYTES_MAX: Final = 16_384
+"""Envoy's limit for the name and the value of an attribute."""
+_COOKIE_NAME: Final = Scalar("string", _cookie_name)
 _ATTRIBUTE: Final = Message(
     "Attribute",
     "",
     lambda name, value="": (name, value),
     (
-        Field("name", TEXT, "such as `SameSite`", required=True),
-        Field("value", TEXT, "such as `Strict`"),
+        Field("name", _COOKIE_NAME, "such as `SameSite`", required=True),
+        Field("value", Scalar("string", _cookie_text), "such as `Strict`"),
     ),
 )
 
@@ -70,7 +87,7 @@ _ATTRIBUTE: Final = Message(
 class HashCookie(NamedTuple):
     """A session affinity cookie."""
 
-    name: Annotated[str, TEXT, "cookie name"]
+    name: Annotated[str, _COOKIE_NAME, "cookie name"]
     ttl_ms: Annotated[
         int | None, DURATION_OR_NONE, "generate a missing cookie; `0s`: session cookie"
     ] = None

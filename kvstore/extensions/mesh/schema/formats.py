@@ -33,6 +33,7 @@ OPERATORS: Final = (
 _WITH_NAME: Final = re.compile(
     r"(REQ|RESP)\([A-Za-z0-9!#$&'*+.^_`|~:-]+(\?[A-Za-z0-9!#$&'*+.^_`|~:-]+)?\)(:[0-9]{1,5})?"
 )
+_TIME_LINE_BREAK: Final = re.compile(r"%[-_0^#]*[0-9]*[EO]?n")
 _TIME: Final = re.compile(r"START_TIME\([^()\x00-\x1f]*\)")
 
 
@@ -54,6 +55,8 @@ def _end_of_operator(text: str, start: int) -> int:
     if end < 0 or text[end : end + 1] != "%":
         raise ValueError(f"unmatched percent sign in {text:.80}; use %% for a literal percent sign")
     operator = text[start:end]
+    if operator.startswith("START_TIME(") and _TIME_LINE_BREAK.search(operator):
+        raise ValueError("time format must not contain %n, which is a line break")
     if not match and operator not in OPERATORS:
         raise ValueError(
             f"unsupported variable %{operator:.60}%; supported variables include %REQ(name)%, "

@@ -1,0 +1,87 @@
+"""Routes that Envoy would reject are invalid, because it would also reject the routes of all other
+namespaces on the same port of a gateway."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import pytest
+
+from kvstore.extensions.mesh.manifests.parser import read
+from kvstore.extensions.mesh.names import Scope
+from tests.support.mesh import gateway_api
+
+TARGET = {"destination": {"host": "web"}, "weight": 1}
+
+
+def errors(manifest: dict[str, Any]) -> str:
+    problems = read(json.dumps(manifest), "file", Scope("shop")).problems
+    return "\n".join(each.text for each in problems if not each.is_warning)
+
+
+def setting(headers: dict[str, str], direction: str = "request") -> dict[str, Any]:
+    return {"headers": {direction: {"set": headers}}}
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        (setting({"a": "%START_TIME(%n)%"}), "line break"),
+        (setting({"a": "a" * 16_385}), "too long"),
+        (setting({f"a{each}": "a" for each in range(251)}), "too many headers"),
+        (setting({"host": "a"}, "response"), "host header of a response"),
+        ({"route": [TARGET | {"weight": 2**31 - 1}] * 3}, "weights add up"),
+        ({"route": [TARGET] * 101}, "too many items"),
+        ({"match": [{"queryParams": {"": {}}}]}, "parameter name"),
+        ({"match": [{"headers": {"@request.auth.claims.a..b": {}}}]}, "expected @request"),
+    ],
+)
+def test_virtual_service(fields: dict[str, Any], error: str) -> None:
+    manifest = {
+        "apiVersion": "networking.istio.io/v1",
+        "kind": "VirtualService",
+        "metadata": {"name": "web"},
+        "spec": {"hosts": ["web"], "http": [{"route": [TARGET], **fields}]},
+    }
+    assert error in errors(manifest)
+
+
+def response_filter(**changes: Any) -> dict[str, Any]:
+    return {"filters": [{"type": "ResponseHeaderModifier", "responseHeaderModifier": changes}]}
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        (response_filter(remove=["host"]), "host header of a response"),
+        (response_filter(set=[{"name": "a", "value": "%" * 9_000}]), "too long"),
+        ({"matches": [{"queryParams": [{"name": "", "value": "a"}]}]}, "parameter name"),
+        ({"backendRefs": [{"name": "web", "port": 80}] * 101}, "too many items"),
+        (
+            {"filters": [{"type": "CORS", "cors": {"allowOrigins": ["http://*" + "a" * 40_000]}}]},
+            "too long",
+        ),
+    ],
+)
+def test_http_route(fields: dict[str, Any], error: str) -> None:
+    assert error in errors(gateway_api.route("web", gateway_api.rule("web") | fields))
+
+
+@pytest.mark.parametrize(
+    ("cookie", "error"),
+    [
+        ({"name": ""}, "must not be empty"),
+        ({"name": "a", "attributes": [{"name": ""}]}, "must not be empty"),
+        ({"name": "a", "attributes": [{"name": "a", "value": "a" * 16_385}]}, "too long"),
+    ],
+)
+def test_cookie_that_becomes_part_of_a_route(cookie: dict[str, Any], error: str) -> None:
+    policy = {"loadBalancer": {"consistentHash": {"httpCookie": cookie}}}
+    manifest = {
+        "apiVersion": "networking.istio.io/v1",
+        "kind": "DestinationRule",
+        "metadata": {"name": "web"},
+        "spec": {"host": "web", "trafficPolicy": policy},
+    }
+    assert error in errors(manifest)
