@@ -14,6 +14,7 @@ from kvstore.cli.main import cli
 from kvstore.client import mesh
 from kvstore.extensions.mesh.cli.arguments import parse_names, read_files
 from kvstore.extensions.mesh.manifests import kinds
+from kvstore.extensions.mesh.resources.model import Kind
 from tests.support.in_process.member_thread import member_thread
 
 
@@ -32,6 +33,7 @@ def test_resource_name_formats() -> None:
 
 def test_kind_abbreviations_match_the_servers() -> None:
     assert {short: kind.lower() for short, kind in kinds.SHORT_NAMES.items()} == mesh.KINDS
+    assert set(kinds.SHORT_NAMES.values()) == set(Kind)  # the web UI watches these kinds
 
 
 def test_directory_is_read_without_recursion(tmp_path: Path) -> None:
@@ -63,6 +65,6 @@ def test_completion_of_kinds_and_names(tmp_path: Path) -> None:
     )
     with member_thread(tmp_path) as member:
         assert member.type("mesh apply -f -", document).exit_code == 0
-        assert completed(["get", "s"], member.address) == ["serviceentry", "service"]
+        assert completed(["get", "s"], member.address) == ["serviceentry", "service", "sidecar"]
         assert completed(["get", "pa", ""], member.address) == ["strict"]
         assert completed(["get", "vs", ""], member.address) == []
