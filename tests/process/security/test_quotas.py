@@ -220,6 +220,15 @@ def test_user_rotates_its_own_token_until_that_expires(teams):
     until(lambda: (brief, brief) not in teams.root.call(users.token_list()), "the deletion")
 
 
+def test_former_secret_works_but_cannot_take_the_token_back(teams):
+    name = teams.add()
+    old = teams.client(name)
+    old.call(users.token_rotate())
+    old.put(f"/namespaces/{name}/a", "")
+    with pytest.raises(clients.PermissionDeniedError, match="has been replaced"):
+        old.call(users.token_rotate())
+
+
 def test_grants_quotas_and_owners_survive_a_backup(teams, tmp_path):
     name = teams.add(ttl=3_600)
     client = teams.client(name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from shlex import quote
 from typing import Final
 
 import msgpack
@@ -77,6 +78,12 @@ class TokenService(GrpcService):
             raise PERMISSION_DENIED.with_detail(
                 f"a token can rotate only itself; send the request with the token {name!r}, or "
                 "with a password or certificate"
+            )
+        # Otherwise, a leaked secret could outlive its grace period.
+        if secret is not None and secret.is_former:
+            raise PERMISSION_DENIED.with_detail(
+                f"this secret of the token {token.name!r} has been replaced; use the current one, "
+                f"or have an administrator run `kvstore user token rotate {quote(token.name)}`"
             )
         return token
 

@@ -121,6 +121,8 @@ class TokenSecret(NamedTuple):
     fingerprint: int
     """Distinguishes it from the other secrets of its user, without revealing it."""
     expires_ms: int
+    is_former: bool
+    """Whether a rotation has replaced it."""
 
 
 class _TokenSecrets:
@@ -128,7 +130,9 @@ class _TokenSecrets:
 
     def __init__(self, tokens: Iterable[Token]) -> None:
         self.by_digest = {
-            digest: TokenSecret(token, int.from_bytes(digest[:8]), expires_ms)
+            digest: TokenSecret(
+                token, int.from_bytes(digest[:8]), expires_ms, digest != token.digest
+            )
             for token in tokens
             for digest, expires_ms in token.secrets
         }
