@@ -89,16 +89,16 @@ class SimpleModel:
 
     def batch(self, term: int, time_ms: int, if_term: int, items: list[BatchItem]) -> list[Any]:
         if if_term not in (0, term):
-            return [(BatchFailure.VOID, self._mod(item.key)) for item in items]
+            return [(BatchFailure.VOID, self._mod(item.key), "") for item in items]
         self.clock_ms = max(self.clock_ms, time_ms)
         outcomes = []
         for item in items:
             failure = self._check_item(item)
             if failure:
-                outcomes.append((failure, self._mod(item.key)))
+                outcomes.append((failure, self._mod(item.key), ""))
             else:
                 self._change(item)
-                outcomes.append((BatchFailure.NONE, self.revision + 1))
+                outcomes.append((BatchFailure.NONE, self.revision + 1, ""))
         self.end_entry()
         return outcomes
 

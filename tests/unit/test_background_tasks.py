@@ -79,7 +79,7 @@ CASES = {
 
 WITHOUT_SUCH_TASKS = {
     # They write on behalf of a request or of a task above.
-    *("extensions/consul/snapshot/restore.py", "extensions/mesh/ui/mesh.py"),
+    *("extensions/consul/snapshot/restore.py", "extensions/mesh/services/traffic.py"),
     *("extensions/mesh/services/identity.py", "extensions/mesh/services/identity_store.py"),
     *("extensions/zookeeper/session.py", "frontends/grpc/authentication.py"),
     *("frontends/grpc/keys.py", "registry/changes.py", "registry/health/reserve.py"),
@@ -90,7 +90,7 @@ WITHOUT_SUCH_TASKS = {
     ),
     *("extensions/consul/catalog/registration.py", "store/member/users.py"),
     *("store/member/writes/admission.py", "api/store.py"),
-    "frontends/grpc/services/tokens.py",
+    *("frontends/grpc/services/tokens.py", "extensions/mesh/services/addresses.py"),
     # It only clears an alarm, after a majority has just confirmed its history.
     "store/member/maintenance/corruption_checker.py",
     # They only add or update.

@@ -614,7 +614,7 @@ def test_i40_all_members_have_the_same_leases(world: StubWorld) -> None:
     apply(one, data, watchers=[invariant])
     entries, results = apply(two, data)
     write_to_store(two, LEASES, lease_id(7), None)
-    del two.machine._leases[7]
+    del two.machine._ledger.leases[7]
     with expect_violation("I40"):
         invariant.applied(two, entries, results)
 

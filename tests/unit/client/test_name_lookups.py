@@ -10,7 +10,9 @@ from kvstore.base.network.name_lookups import LOOKUPS
 from kvstore.client import Client
 
 UNREACHABLE = SimpleNamespace(
-    code=lambda: grpc.StatusCode.UNAVAILABLE, details=lambda: "failed to connect to all addresses"
+    code=lambda: grpc.StatusCode.UNAVAILABLE,
+    details=lambda: "failed to connect to all addresses",
+    trailing_metadata=lambda: (),
 )
 
 

@@ -87,7 +87,7 @@ def test_only_known_http_handlers_opt_out() -> None:
         "catalog.endpoints._heartbeat",  # of local agents
         *("kv.store._note", "ui.login.logout"),  # these store nothing
         "acl.endpoints._authorize",  # a read that uses POST
-        *("etcd_json.api._respond", "ui.login.login"),  # their RPCs are recorded
+        *("etcd_json.api._respond", "ui.login._log_in"),  # their RPCs are recorded
     }
 
 

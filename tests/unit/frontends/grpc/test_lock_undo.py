@@ -41,10 +41,10 @@ async def held_write(node, action, skip=0):
     """Runs `action`, and holds a write of the node after `skip` others. Returns its arguments."""
     write, writes = node.write, []
 
-    def intercept(*arguments):
+    def intercept(*arguments, peer=""):
         writes.append(arguments)
         if len(writes) <= skip:
-            write(*arguments)
+            write(*arguments, peer=peer)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(node, "write", intercept)

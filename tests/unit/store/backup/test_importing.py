@@ -110,4 +110,4 @@ def test_a_lease_starts_again_at_its_full_ttl(tmp_path: Path) -> None:
     store = MemoryStore(StateMachine.TABLES)
     with BoltFile(path, len(content)) as file:
         import_file(file, path, store)
-    assert list(Bench(store).machine.leases.values()) == [(7, 600, 0, False)]
+    assert list(Bench(store).machine.leases.values()) == [(7, 600, 0, False, "")]

@@ -77,7 +77,7 @@ async def test_batch_through_any_member_returns_a_result_per_item(tmp_path: Path
         assert (await get(leader, b"a")).kvs[0].lease == 7
         assert 7 in leader.leases.ids()
         void = await follower.kv.write_batch_async([item(b"c")], if_term=leader.term + 1)
-        assert void.outcomes == [(BatchFailure.VOID, 2)]
+        assert void.outcomes == [(BatchFailure.VOID, 2, "")]
         assert void.revision == 2
         assert leader.machine.clock_ms > 1_600_000_000_000
 
@@ -91,7 +91,7 @@ async def test_batch_over_a_limit_is_rejected_entirely(tmp_path: Path) -> None:
         assert error.value == errors.NO_SPACE
         await until_async(lambda: (node.member_id, rpc_pb2.NOSPACE) in node.status.alarms())
         result = await node.kv.write_batch_async([item(b"a", BatchAction.DELETE)])
-        assert result.outcomes == [(BatchFailure.CONFLICT, 0)]
+        assert result.outcomes == [(BatchFailure.CONFLICT, 0, "")]
         large = [item(b"a" * 2_001, BatchAction.DELETE)]
         with pytest.raises(EtcdError) as error:
             await node.kv.write_batch_async(large, principal=None)

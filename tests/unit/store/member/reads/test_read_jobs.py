@@ -19,6 +19,7 @@ from tests.unit.store.member.dict_store import DictStore
 class Client:
     def __init__(self, peer: str) -> None:
         self.peer = peer
+        self.principal = None
         self.deliverable = True
 
 
