@@ -319,6 +319,29 @@ def mesh_resources(c: Client, size: int) -> bool:
     return c.rpc(MESH + "Apply", files=[rules(size)], dry_run=True)
 
 
+def apply_route(c: Client, route: dict[str, Any]) -> bool:
+    resource = {
+        "apiVersion": "networking.istio.io/v1",
+        "kind": "VirtualService",
+        "metadata": {"name": "web"},
+        "spec": {"hosts": ["web"], "http": [route]},
+    }
+    file = {"name": "route.yaml", "content": json.dumps(resource).encode()}
+    return c.rpc(MESH + "Apply", files=[file], dry_run=True)
+
+
+@case("Destinations of a mesh route", GRPC)
+def route_destinations(c: Client, size: int) -> bool:
+    targets = [{"destination": {"host": each}, "weight": 1} for each in names(size)]
+    return apply_route(c, {"route": targets})
+
+
+@case("Headers that a mesh route adds to a request or response", GRPC)
+def route_headers(c: Client, size: int) -> bool:
+    headers = {"request": {"add": dict.fromkeys(names(size), "x" * 1000)}}
+    return apply_route(c, {"route": [{"destination": {"host": "web"}}], "headers": headers})
+
+
 @case("Services or quotas per gateway plan", GRPC)
 def plan_quotas(c: Client, size: int) -> bool:
     services = [f"default/{each}" for each in names(size)]

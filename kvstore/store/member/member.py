@@ -128,7 +128,7 @@ class Member:
         )
         self.cluster: Membership = Membership(self, runtime, self.users)
         protection = PortProtection(self, self.users, runtime.register_rpc, self._fail)
-        self.leases = LeaseCalls(self, runtime.core, runtime.loop, runtime.disk_monitor)
+        self.leases: LeaseCalls = LeaseCalls(self, runtime.core, runtime.loop, runtime.disk_monitor)
         self.renewals = PendingRenewals(self, self.leases, self.users, runtime.core.rounds)
         self.restored = RestoredStart(self, runtime.opened.directory_id, self.cluster.update)
         self.maintenance: Maintenance = Maintenance(

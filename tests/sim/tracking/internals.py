@@ -165,7 +165,10 @@ def users_of(p: Process) -> users.AuthState:
             for name, user in auth.users.items()
         },
         {name: frozenset(map(tuple, role.permissions)) for name, role in auth.roles.items()},
-        {name: (token.user, int.from_bytes(token.digest[:8])) for name, token in auth.tokens.items()},
+        {
+            name: (token.user, int.from_bytes(token.digest[:8]))
+            for name, token in auth.tokens.items()
+        },
     )
 
 

@@ -142,6 +142,7 @@ async def crash(node: Member) -> None:
     """Stops a member without a leadership transfer, and leaves its store marked as in use."""
     await node.maintenance.stop()
     await runtime_of(node).stop(clean=False)
+    await node.supervisor.stop()
 
 
 def stall(worker: Any) -> Callable[[], None]:
