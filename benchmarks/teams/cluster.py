@@ -47,6 +47,7 @@ class SharedCluster:
 
     def _add_team(self, client: Client, team: str) -> None:
         if self.side.kind.name == "kvstore":
+            client.registry.create_namespace(team)
             client.call(users.role_grant_namespace(team, team, write=True))
         else:
             key = prefix_of(team)
