@@ -67,6 +67,7 @@ class StalenessLimit:
             await asyncio.sleep(interval_s)
         warned = False
         while True:
+            started = member.clock()
             try:
                 await self.confirm()
             except EtcdError as failure:
@@ -77,4 +78,5 @@ class StalenessLimit:
                 await asyncio.sleep(_RETRY_S)
             else:
                 warned = False
-                await asyncio.sleep(interval_s)
+                # The validity counts from the start of the read, so a slow one leaves little.
+                await asyncio.sleep(max(started + interval_s - member.clock(), 0))

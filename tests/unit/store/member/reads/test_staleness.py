@@ -4,6 +4,7 @@ import asyncio
 from types import SimpleNamespace
 
 from kvstore.store.member.reads.staleness import StalenessLimit
+from tests.support.event_loops import on_loop
 
 
 def confirmed_at_100(*, bound_s=60.0, learner=True, auth=True, read_takes_s=0.0):
@@ -54,3 +55,25 @@ def test_limit_applies_to_api_keys_without_authentication():
     node.now = 160.1
     assert staleness.error is None
     assert "60 s" in staleness.credential_error.message
+
+
+@on_loop
+async def test_member_stays_current_after_a_slow_read():
+    durations_s = [7.5]
+    member = SimpleNamespace(
+        config=SimpleNamespace(learner_max_staleness_s=8),
+        cluster=SimpleNamespace(is_learner=True),
+        machine=SimpleNamespace(members=()),
+        member_id=1,
+        clock=asyncio.get_running_loop().time,
+        linearize=lambda: asyncio.sleep(durations_s.pop() if durations_s else 0.01),
+    )
+    limit = StalenessLimit(member)
+    confirming = asyncio.create_task(limit.run())
+    await asyncio.sleep(7.6)
+    try:
+        for _ in range(100):
+            assert limit.credential_error is None
+            await asyncio.sleep(0.1)
+    finally:
+        confirming.cancel()
