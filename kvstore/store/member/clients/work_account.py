@@ -7,7 +7,7 @@ in that client's own queue:
 
 - A client with more than a few requests at a time is *heavy*. Any other active one is *light*.
 - While any member has a light client, the heavy clients of this member share one `window_bytes`.
-  That is enough to keep the log busy, and adds only a few commits' time to a light request.
+  A light request waits for what the windows of all members have in flight.
 - Otherwise several heavy clients share a much larger window, and a single one has no limit.
 
 Each client has separate lanes, so that its reads never wait for its writes, nor its cheap writes
