@@ -19,6 +19,7 @@ __all__ = (
     "UnparsedRequestError",
     "detach",
     "is_over_quota",
+    "is_rate_limited",
     "lacks_space",
     "lookup",
 )
@@ -260,6 +261,12 @@ QUOTA_EXCEEDED = "kvstore: quota exceeded: "
 def is_over_quota(error: EtcdError) -> bool:
     """Returns whether a request exceeds the quota of a prefix, namespace, user or role."""
     return error.message.startswith(QUOTA_EXCEEDED)
+
+
+def is_rate_limited(error: EtcdError) -> bool:
+    """Returns whether a request exceeds a rate limit. An overloaded member raises the same error,
+    but without a detail that names the limit."""
+    return error == TOO_MANY_REQUESTS and bool(error.detail)
 
 
 def lacks_space(error: EtcdError) -> bool:

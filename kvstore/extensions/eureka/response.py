@@ -8,7 +8,7 @@ from http import HTTPStatus
 from types import MappingProxyType
 from typing import Final
 
-from kvstore.errors import TOO_MANY_REQUESTS, Code, EtcdError, is_over_quota
+from kvstore.errors import Code, EtcdError, is_over_quota, is_rate_limited
 from kvstore.extensions.eureka.formats import JSON, OutputFormat
 from kvstore.extensions.eureka.xmltext import text_xml
 from kvstore.frontends.http.api_base import ApiError
@@ -55,7 +55,7 @@ def to_api_error(error: EtcdError) -> ApiError:
     """
     if needs_login(error):
         return ApiError(HTTPStatus.UNAUTHORIZED, error.message, _AUTH_CHALLENGE)
-    if is_over_quota(error) or error == TOO_MANY_REQUESTS:
+    if is_over_quota(error) or is_rate_limited(error):
         return ApiError(HTTPStatus.TOO_MANY_REQUESTS, error.explanation)
     return ApiError(_STATUSES.get(error.code, HTTPStatus.SERVICE_UNAVAILABLE), error.explanation)
 
