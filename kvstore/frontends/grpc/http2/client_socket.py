@@ -12,6 +12,7 @@ import contextlib
 import logging
 import re
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import Final, cast
 
@@ -61,6 +62,9 @@ class ServerState:
         self.delayed_hosts: set[str] = set()
         """The hosts of the clients that were just redirected."""
         self._dirty: list[ClientSocket] = []
+        self._backlogged: deque[ClientSocket] = deque()
+        """The connections whose remaining input waits for its turn."""
+        self._is_backlog_scheduled = False
         self._sweep_timer: asyncio.TimerHandle | None = None
 
     def connect(self) -> ClientSocket:
@@ -108,6 +112,29 @@ class ServerState:
                 self._dirty[:0] = dirty[number:]
                 return
 
+    def queue_backlog(self, client: ClientSocket) -> None:
+        """Processes the next slice of a connection's input in a later event loop iteration."""
+        self._backlogged.append(client)
+        self._schedule_backlogs()
+
+    def _schedule_backlogs(self) -> None:
+        if self._backlogged and not self._is_backlog_scheduled:
+            self._is_backlog_scheduled = True
+            self.loop.call_soon(self._process_backlogs)
+
+    def _process_backlogs(self) -> None:
+        """Serves the backlogged connections in turn. They share one time slice per iteration, so
+        their number does not change how long the other connections wait."""
+        deadline = time.perf_counter() + limits.READ_SLICE_S
+        try:
+            for _ in range(len(self._backlogged)):
+                self._backlogged.popleft().process_backlog()
+                if time.perf_counter() > deadline:
+                    break
+        finally:
+            self._is_backlog_scheduled = False
+            self._schedule_backlogs()
+
     def traffic(self) -> dict[object, tuple[str, int, int]]:
         """Returns `Connection.traffic` for each open connection."""
         return {each: totals for each in self.sockets if (totals := each.traffic()) is not None}
@@ -139,6 +166,8 @@ class ClientSocket(asyncio.Protocol):
         self._connection: Connection | None = None
         self._first_bytes = b""
         self._backlog = b""
+        self._slice_bytes = limits.READ_SLICE_BYTES
+        """How much of this client's input can be processed in about `limits.READ_SLICE_S`."""
         self._marked = False
         self._last_received_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -175,11 +204,16 @@ class ClientSocket(asyncio.Protocol):
 
     def _process(self, connection: Connection, data: bytes) -> None:
         """Processes up to one slice of input and keeps the rest as backlog."""
-        if len(data) > limits.READ_SLICE_BYTES:
-            self._backlog = data[limits.READ_SLICE_BYTES :]
-            data = data[: limits.READ_SLICE_BYTES]
+        if len(data) > self._slice_bytes:
+            self._backlog = data[self._slice_bytes :]
+            data = data[: self._slice_bytes]
         try:
-            connection.feed(data)
+            if len(data) < limits.MIN_READ_SLICE_BYTES:
+                connection.feed(data)
+            else:
+                began = time.perf_counter()
+                connection.feed(data)
+                self._adjust_slice(time.perf_counter() - began)
         except Exception:
             self._abort_on_bug()
             return
@@ -187,11 +221,20 @@ class ClientSocket(asyncio.Protocol):
         if self._has_backlog(connection):
             self._update_reading()
 
+    def _adjust_slice(self, took_s: float) -> None:
+        """Adapts the slice to the cost of the client's input, which differs a thousandfold between
+        a large value and a stream of keep-alives."""
+        if took_s > limits.READ_SLICE_S:
+            self._slice_bytes = max(self._slice_bytes // 2, limits.MIN_READ_SLICE_BYTES)
+        elif 2 * took_s < limits.READ_SLICE_S:
+            self._slice_bytes = min(2 * self._slice_bytes, limits.READ_SLICE_BYTES)
+
     def _has_backlog(self, connection: Connection) -> bool:
         """Returns whether input was left for the next event loop iteration."""
         return bool(self._backlog or connection.deferred_frames)
 
-    def _process_backlog(self) -> None:
+    def process_backlog(self) -> None:
+        """Processes the next slice of the input that earlier slices have left."""
         connection = self._connection
         if connection is None or self._transport is None or self._closing or connection.paused:
             return
@@ -214,7 +257,7 @@ class ClientSocket(asyncio.Protocol):
         if connection.paused or self._has_backlog(connection):
             transport.pause_reading()
             if not connection.paused:
-                self._server.loop.call_soon(self._process_backlog)
+                self._server.queue_backlog(self)
         else:
             transport.resume_reading()
 

@@ -116,7 +116,13 @@ CLOSE_LINGER_S = 1.0
 """Time that a connection stays open after GOAWAY, so that the client can read the reason."""
 
 READ_SLICE_BYTES = 32 * 1024
-"""Input bytes processed per connection and event loop iteration: about 500 small calls."""
+MIN_READ_SLICE_BYTES = 1024
+"""Bounds on the input of one connection that an event loop iteration processes. The upper one is
+about 500 small calls."""
+
+READ_SLICE_S = 0.002
+"""The time that such a slice should take. A connection whose input takes longer gets smaller
+slices, because every other client waits for several iterations per request."""
 
 DECOMPRESSED_BYTES = 128 * 1024
 """Decompressed bytes per connection and event loop iteration. The request that crosses the limit is
