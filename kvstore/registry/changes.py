@@ -368,8 +368,8 @@ class WriteBatcher:
         if client := client_name(write.principal, CLIENT.get()):
             lane = self._member.work.client(client).batched_writes
             write.turn = Turn(lane, BATCHED_WORK_BYTES + len(item.value), write.resolve)
-            if not lane.try_start(write.turn):
-                lane.wait(write.turn, partial(self._resume, write), len(item.value))
+            if not write.turn.try_start():
+                write.turn.wait(partial(self._resume, write), len(item.value))
                 return await write.future
         self._enqueue(write)
         return await write.future

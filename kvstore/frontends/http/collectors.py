@@ -259,7 +259,7 @@ class AccountCollector(Collector):
     """Exports the shares of the member's account: memory, and the work and growth of writes."""
 
     def __init__(self, member: Member) -> None:
-        self._shares = [*MEMORY.shares, member.work.work, member.work.growth]
+        self._shares = [*MEMORY.shares, member.work.measured_work, member.work.measured_growth]
 
     def collect(self) -> Iterator[Metric]:
         for family, name, text, value in (

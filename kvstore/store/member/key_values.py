@@ -176,8 +176,8 @@ class KeyValues:
             if short:
                 turn = Turn(lane, REQUEST_WORK_BYTES, read.done)
                 read.done = turn.finish
-                if not lane.try_start(turn):
-                    lane.wait(turn, partial(self._queue_read, read, linearizable), 0)
+                if not turn.try_start():
+                    turn.wait(partial(self._queue_read, read, linearizable), 0)
                     return
         self._queue_read(read, linearizable)
 

@@ -6,8 +6,8 @@ for it. Fairness therefore means limiting how much each client has *in flight*, 
 in that client's own queue:
 
 - A client with more than a few requests at a time is *heavy*. Any other active one is *light*.
-- While any member has a light client, the heavy clients of this member share one `window_bytes`.
-  A light request waits for what the windows of all members have in flight.
+- While any member has a light client, the heavy clients of all members share one `window_bytes`,
+  because they share the log. A light request waits for at most that much work.
 - Otherwise several heavy clients share a much larger window, and a single one has no limit.
 
 Each client has separate lanes, so that its reads never wait for its writes, nor its cheap writes
@@ -29,13 +29,16 @@ from kvstore.store.member.callbacks import Done
 from kvstore.store.member.limits import GROWTH_IN_FLIGHT_BYTES, WORK_IN_FLIGHT_BYTES
 from kvstore.store.statemachine import Principal
 from kvstore.store.statemachine.cost import KEY_WORK_BYTES
+from kvstore.store.statemachine.estimates import Estimate
 
 REQUEST_WORK_BYTES: Final = 8 * KEY_WORK_BYTES
 """The work of any request, apart from its data."""
 LIGHT_WORK_BYTES: Final = 5 * REQUEST_WORK_BYTES
 """What a light client has in flight at most, and what any client may have."""
 MEASURED_WORK_BYTES: Final = 16 * REQUEST_WORK_BYTES
-"""What a write counts in its lane while it is measured and waits for `WorkAccount.work`."""
+"""What a write counts in its lane while it is measured and waits for its reservation."""
+_GROWTH_WORK: Final = 2
+"""Replicating and storing a byte is as much work as reading this many."""
 BATCHED_WORK_BYTES: Final = 4 * REQUEST_WORK_BYTES
 """The work of a change of an instance, which every member also decodes and indexes."""
 MIN_WINDOW_BYTES: Final = 48 * REQUEST_WORK_BYTES
@@ -70,6 +73,14 @@ class Turn:
         self._lane = lane
         self._done = done
         self.work_bytes = work_bytes
+
+    def try_start(self) -> bool:
+        """Returns whether the request may start now. If not, the caller must call `wait`."""
+        return self._lane.try_start(self)
+
+    def wait(self, start: Callable[[], None], size_bytes: int) -> None:
+        """Calls `start` when it is the turn of the request, which holds `size_bytes` until then."""
+        self._lane.wait(self, start, size_bytes)
 
     def finish(self, result: Any, error: EtcdError | None) -> None:
         """The callback of a request that has started."""
@@ -113,7 +124,7 @@ class Lane:
         return not (self._in_flight_bytes or self._queue)
 
     def try_start(self, turn: Turn) -> bool:
-        """Returns whether a request may start now. If not, the caller passes it to `wait`."""
+        """Implements `Turn.try_start`."""
         total_bytes = self._in_flight_bytes + turn.work_bytes
         if total_bytes > LIGHT_WORK_BYTES:
             self._account.mark_heavy(self._client)
@@ -135,7 +146,7 @@ class Lane:
         if self._memory is None:
             self._memory = Reservation(MEMORY.requests, self._client.name)
         if not self._memory.try_grow(size_bytes):
-            account.work.rejections += 1
+            account.measured_work.rejections += 1
             turn.reject(TOO_MANY_REQUESTS)
             return
         if self._queue is None:
@@ -166,7 +177,7 @@ class Lane:
     def reject_waiting(self, before: float, error: EtcdError) -> None:
         """Fails the requests that have been waiting since `before`."""
         while self._queue and self._queue[0].since <= before:
-            self._account.work.rejections += 1
+            self._account.measured_work.rejections += 1
             self._dequeue().turn.reject(error)
 
     def _dequeue(self) -> _Waiting:
@@ -255,8 +266,8 @@ class WorkAccount:
         """A request is rejected after it has waited for `timeout_s`."""
         self._clock = clock
         self._timeout_s = timeout_s
-        self.work = _share("work", WORK_IN_FLIGHT_BYTES)
-        self.growth = _share("growth", GROWTH_IN_FLIGHT_BYTES)
+        self.measured_work = _share("work", WORK_IN_FLIGHT_BYTES)
+        self.measured_growth = _share("growth", GROWTH_IN_FLIGHT_BYTES)
         """What the measured writes of all clients have reserved (see `writes.admission`)."""
         self.now = self._swept_at = clock()
         """The time of the last tick, which saves each request a call of the clock."""
@@ -293,6 +304,17 @@ class WorkAccount:
         client.active_at = self.now
         return client
 
+    def write_turn(
+        self, name: str, size_bytes: int, estimate: Estimate | None, done: Done[Any]
+    ) -> Turn:
+        """Returns the turn of a client's write. One without an estimate must be measured."""
+        client = self.client(name)
+        if estimate is None:
+            return Turn(client.measured_writes, MEASURED_WORK_BYTES + size_bytes, done)
+        growth_bytes = max(estimate.growth_bytes, size_bytes)
+        work_bytes = REQUEST_WORK_BYTES + estimate.work_bytes + _GROWTH_WORK * growth_bytes
+        return Turn(client.writes, work_bytes, done)
+
     def mark_heavy(self, client: ClientWork) -> None:
         """Records that a client has more work than a light one."""
         client.heavy_at = self.now
@@ -309,9 +331,10 @@ class WorkAccount:
 
     def _update_limit(self) -> None:
         heavy = self.heavy_clients
+        heavy_in_cluster = heavy + self._heavy_elsewhere
         if heavy and (self.light_clients or self._light_elsewhere):
-            limit_bytes = self.window_bytes // heavy
-        elif heavy and heavy + self._heavy_elsewhere > 1:
+            limit_bytes = self.window_bytes // heavy_in_cluster
+        elif heavy and heavy_in_cluster > 1:
             limit_bytes = _HEAVY_ONLY_FACTOR * self.window_bytes // heavy
         else:
             limit_bytes = _NO_LIMIT

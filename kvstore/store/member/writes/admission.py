@@ -33,13 +33,7 @@ from kvstore.errors import (
     detach,
 )
 from kvstore.store.member.callbacks import Done, awaited
-from kvstore.store.member.clients.work_account import (
-    MEASURED_WORK_BYTES,
-    REQUEST_WORK_BYTES,
-    Turn,
-    WorkAccount,
-    client_name,
-)
+from kvstore.store.member.clients.work_account import WorkAccount, client_name
 from kvstore.store.member.limits import (
     BACKLOG_TIMEOUT_FRACTION,
     MAX_WRITES_IN_ADMISSION,
@@ -63,8 +57,6 @@ from kvstore.store.statemachine.features import METERED_WRITES
 _LOG = logging.getLogger(__name__)
 _NEGLIGIBLE_BYTES: Final = 256 * 1024
 """A write needs no reservation if its work, and its growth beyond its own size, are below this."""
-_GROWTH_WORK: Final = 2
-"""Replicating and storing a byte is as much work as reading this many."""
 _RESULT_COPIES: Final = 3
 """A result is copied when its parts are joined, and again when it gets its header."""
 _BRIEF_TURN_S: Final = 0.1
@@ -133,7 +125,7 @@ class WriteAdmission:
         self._long_measurement = asyncio.Lock()
         """Held from the start of a long measurement until its write has its reservations."""
         self._timeout_s = runtime.timing.request_s * BACKLOG_TIMEOUT_FRACTION
-        self.work, self.growth = account.work, account.growth
+        self.work, self.growth = account.measured_work, account.measured_growth
         value_bytes = max(member.config.max_request_bytes, 1)
         self._unmeasured_values_left = UNMEASURED_WORK_BYTES // value_bytes
         """How many more values the pending writes may read without being measured."""
@@ -160,19 +152,12 @@ class WriteAdmission:
             estimate = self._surveyor.estimate(kind, payload)
         client = client_name(principal, peer)
         if client and kind != CommandKind.RESERVE_BATCH:
-            lanes = self._account.client(client)
-            if estimate is None:
-                lane, turn_bytes = lanes.measured_writes, MEASURED_WORK_BYTES + len(payload)
-            else:
-                growth_bytes = max(estimate.growth_bytes, len(payload))
-                lane = lanes.writes
-                turn_bytes = REQUEST_WORK_BYTES + estimate.work_bytes + _GROWTH_WORK * growth_bytes
-            turn = Turn(lane, turn_bytes, done)
+            turn = self._account.write_turn(client, len(payload), estimate, done)
             done = turn.finish
-            if not lane.try_start(turn):
+            if not turn.try_start():
                 write = Write(kind, payload, done, principal, term)
                 start = partial(self._resume, write, estimate if is_known else None)
-                lane.wait(turn, start, len(payload))
+                turn.wait(start, len(payload))
                 return
         self._start(kind, payload, done, principal, term, estimate)
 

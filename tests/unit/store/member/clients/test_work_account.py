@@ -37,10 +37,10 @@ class Clients:
             chosen = getattr(self.account.client(name), lane)
             turn = Turn(chosen, REQUEST_WORK_BYTES, lambda _, error: self.errors.append(error))
             start = partial(self.in_flight.append, (name, number, turn))
-            if chosen.try_start(turn):
+            if turn.try_start():
                 start()
             else:
-                chosen.wait(turn, start, 0)
+                turn.wait(start, 0)
 
     def started(self, name):
         return [number for client, number, _ in self.in_flight if client == name]
@@ -97,6 +97,15 @@ async def test_limit_ends_when_the_light_client_leaves_and_applies_for_a_remote_
     clients.account.set_clients_elsewhere(light=1, heavy=0)
     clients.send("flood", 500)
     assert len(clients.in_flight) < 500
+    clients.account.close()
+
+
+@on_loop
+async def test_heavy_clients_of_all_members_share_one_window():
+    clients = Clients()
+    clients.account.set_clients_elsewhere(light=1, heavy=2)
+    clients.send("flood", 500)
+    assert len(clients.in_flight) == WINDOW // 3
     clients.account.close()
 
 
