@@ -1,1 +1,1 @@
-"""Runs a command and renders templates whenever the instances of services change."""
+"""Renders templates and runs a command whenever keys or the instances of services change."""

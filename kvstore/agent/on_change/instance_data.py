@@ -57,7 +57,15 @@ def variables(
     `PAYMENT_ADDRESSES` lists the selected instances of payment, separated by spaces.
     `KVSTORE_CHANGED` lists the services that have changed since the command last succeeded.
     """
-    environment = {"KVSTORE_CHANGED": " ".join(each.text for each in changed)}
+    addresses, too_long = address_variables(services)
+    return {"KVSTORE_CHANGED": " ".join(each.text for each in changed), **addresses}, too_long
+
+
+def address_variables(
+    services: Mapping[ServiceArgument, Sequence[InstanceData]],
+) -> tuple[dict[str, str], list[str]]:
+    """Returns the `…_ADDRESSES` variables, and the names of those omitted as too long."""
+    environment = {}
     too_long = []
     budget = VARIABLES_BYTES_MAX
     for service, instances in services.items():

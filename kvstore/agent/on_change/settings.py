@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+import signal
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.agent.config import ConfigError, check_label
+from kvstore.agent.limits import DEFAULT_STOP_TIMEOUT_S
 from kvstore.client.registry.values import HEALTHY, Selection, ServiceName
 
 DEBOUNCE_S: Final = 1.0
@@ -15,6 +17,8 @@ WAIT_MAX_S: Final = 5.0
 """Maximum debounce delay for a service that keeps changing."""
 EXEC_TIMEOUT_S: Final = 30.0
 """Default time after which the command is stopped, because later changes wait for it."""
+GRACE_S: Final = 5.0
+"""Time between SIGTERM and SIGKILL for a command that has timed out, and for descendants."""
 SERVICES_MAX: Final = 100
 """Maximum number of services. Each needs its own watch."""
 TEMPLATES_MAX: Final = 100
@@ -33,6 +37,18 @@ class ServiceArgument(NamedTuple):
         return re.sub(r"[^A-Z0-9]", "_", self.text.upper())
 
 
+class EnvironmentSettings(NamedTuple):
+    """Selects the keys that become the program's environment variables."""
+
+    prefixes: tuple[bytes, ...] = ()
+    """Key prefixes, each with a final slash."""
+    name_prefix: str = ""
+    allowed: frozenset[str] = frozenset()
+    """The protected variables that keys may set."""
+    excluded: tuple[str, ...] = ()
+    """Shell patterns for the variables to omit."""
+
+
 class Settings(NamedTuple):
     """All settings of one run."""
 
@@ -46,6 +62,14 @@ class Settings(NamedTuple):
     once: bool = False
     exec_timeout_s: float = EXEC_TIMEOUT_S
     """The time limit for each run of the command, or 0 for none."""
+    supervises: bool = False
+    """Whether the command is a program that keeps running."""
+    environment: EnvironmentSettings = EnvironmentSettings()
+    reload_signal: signal.Signals | None = None
+    """The signal that the program gets when an output changes, or None to restart it."""
+    stop_signal: signal.Signals = signal.SIGTERM
+    """The signal that stops the program for a restart."""
+    stop_timeout_s: float = DEFAULT_STOP_TIMEOUT_S
 
 
 def parse_services(arguments: Iterable[str], namespace: str) -> tuple[ServiceArgument, ...]:

@@ -16,12 +16,13 @@ import pytest
 
 from kvstore.agent.config import ConfigError
 from kvstore.agent.exits import StartError
-from kvstore.agent.on_change import runner as runner_module
-from kvstore.agent.on_change import service_watch, templates
+from kvstore.agent.on_change import output_files, reload_command, service_watch
 from kvstore.agent.on_change.instance_data import as_json, instance_data, variables
+from kvstore.agent.on_change.key_snapshot import KeySnapshot
+from kvstore.agent.on_change.output_files import replace_file
 from kvstore.agent.on_change.runner import OnChangeRunner
 from kvstore.agent.on_change.settings import Settings, parse_services
-from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile, replace_file
+from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile
 from kvstore.client.errors import KvError, UnavailableError
 from kvstore.client.registry.results import RegistryHeader, Update
 from kvstore.client.registry.values import Instance, Status
@@ -84,10 +85,14 @@ def test_variables_that_are_too_long_are_named(monkeypatch: pytest.MonkeyPatch) 
 # ---- files ---------------------------------------------------------------------------------------
 
 
+def no_keys() -> KeySnapshot:
+    return KeySnapshot(lambda _: pytest.fail("a template without keys sends no request"))
+
+
 def filled(directory: Path, text: str, *instances: Instance) -> str:
     (directory / "in.j2").write_text(text)
     file = TemplateFile(directory / "in.j2", directory / "out")
-    file.render({PAYMENT: instance_data(instances)})
+    file.write(file.render({PAYMENT: instance_data(instances)}, no_keys()))
     return (directory / "out").read_text()
 
 
@@ -121,7 +126,7 @@ def test_a_faulty_template_names_its_line(tmp_path: Path, text: str | bytes, mes
     (tmp_path / "in.j2").write_bytes(text if isinstance(text, bytes) else text.encode())
     with pytest.raises(BadTemplateError, match=message):
         TemplateFile(tmp_path / "in.j2", tmp_path / "out").render(
-            {PAYMENT: instance_data([instance("1")])}
+            {PAYMENT: instance_data([instance("1")])}, no_keys()
         )
     assert not (tmp_path / "out").exists()
 
@@ -195,7 +200,7 @@ def test_a_file_that_cannot_be_replaced_is_written(mounted: Path) -> None:
 
 def test_partial_write_is_repaired(mounted: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as crash:
-        crash.setattr(templates, "_write_all", lambda file, content: file.write(content[:2]) / 0)
+        crash.setattr(output_files, "_write_all", lambda file, content: file.write(content[:2]) / 0)
         with pytest.raises(ZeroDivisionError):
             replace_file(mounted, b"new")
     assert mounted.read_bytes() == b"ned and long"
@@ -295,7 +300,7 @@ class Harness:
             return reader
 
         monkeypatch.setattr(service_watch, "AsyncReader", read)
-        monkeypatch.setattr(runner_module, "GuardedProcess", Command)
+        monkeypatch.setattr(reload_command, "GuardedProcess", Command)
 
     @property
     def time(self) -> float:
@@ -471,9 +476,7 @@ def test_with_a_template_the_command_runs_only_when_the_file_changes(
     assert harness.runs == [(0.0, ["a"]), (4.0, ["b", "c"]), (5.0, ["b", "c"])]
 
 
-def test_written_file_triggers_the_command_even_if_the_next_one_fails(
-    harness: Harness, tmp_path: Path
-) -> None:
+def test_no_file_is_written_until_all_templates_render(harness: Harness, tmp_path: Path) -> None:
     files = []
     for name, text in (
         ("number", "{{ instances | length }}"),
@@ -487,8 +490,9 @@ def test_written_file_triggers_the_command_even_if_the_next_one_fails(
         await asyncio.sleep(1)
         await harness.send(
             "a", "b"
-        )  # Rendering the second template fails, so its file is unchanged.
+        )  # Rendering the second template fails, so both files are unchanged.
         await asyncio.sleep(1.5)
+        assert (tmp_path / "number").read_text() == "1"
         await harness.send("a", "b", metadata={"colour": ""})
         await asyncio.sleep(5)
 

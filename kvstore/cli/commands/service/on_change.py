@@ -1,4 +1,4 @@
-"""`service on-change`: runs a command or renders templates when routable instances change."""
+"""`service on-change`: runs a command or renders templates when instances or keys change."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from kvstore.agent.on_change.settings import (
 )
 from kvstore.cli.agent_runner import LOG_LEVEL, logging_to_stderr
 from kvstore.cli.commands.service.group import service
+from kvstore.cli.commands.service.on_change_program import program_options, with_program
 from kvstore.cli.context import Session
 from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.grpc_log import importing_grpc
@@ -39,6 +40,8 @@ class _OnChangeCommand(RunsCommand, ServiceCommand):
         "kvstore service on-change payment -- ./notify.sh",
         "kvstore service on-change payment --template p.conf.j2 --out p.conf -- nginx -s reload",
         "kvstore service on-change payment cart --template hosts.j2 --once   # preview the output",
+        "kvstore service on-change --template app.j2 --out app.conf --reload-signal HUP -- ./app",
+        "kvstore service on-change --env-prefix /shop/ -- ./app",
     ),
 )
 @namespace_option("default", "Namespace for services that are not written as SERVICE.NAMESPACE.")
@@ -77,6 +80,7 @@ class _OnChangeCommand(RunsCommand, ServiceCommand):
     help="Stop COMMAND and count it as failed if it runs longer than this (0s for no limit).  "
     f"[default: {EXEC_TIMEOUT_S:g}s, or no limit with --once]",
 )
+@program_options
 @click.option("--once", is_flag=True, help="Run once and exit with the command's exit code.")
 @click.option(
     "--keep-credentials",
@@ -84,7 +88,7 @@ class _OnChangeCommand(RunsCommand, ServiceCommand):
     help="Pass KVSTORE_TOKEN and other credentials on to COMMAND in its environment.",
 )
 @LOG_LEVEL
-@click.argument("services", nargs=-1, metavar="SERVICE... [-- COMMAND...]")
+@click.argument("services", nargs=-1, metavar="[SERVICE...] [-- COMMAND...]")
 @click.pass_obj
 def on_change(
     session: Session,
@@ -102,15 +106,20 @@ def on_change(
     log_level: str,
     **options: Any,
 ) -> None:
-    """Run COMMAND or render templates whenever a service's routable instances change.
+    """Run COMMAND or render templates whenever services or keys change.
 
-    Also runs once at startup. COMMAND receives the instances as JSON on standard input, and their
-    addresses in variables such as PAYMENT_ADDRESSES. With templates, it runs only if an output file
-    changed. A failed command is retried. While the cluster is unreachable, nothing changes.
+    Also runs once at startup. COMMAND receives the routable instances as JSON on standard input,
+    and their addresses in variables such as PAYMENT_ADDRESSES. With templates, it runs only if an
+    output file changed. A failed command is retried. While the cluster is unreachable, nothing
+    changes.
+
+    Templates read keys with key("/shop/db/host"), keys("/shop/") and tree("/shop/"), all from one
+    revision. With --env-prefix, --reload-signal or --supervise, COMMAND is a program that keeps
+    running.
     """
-    if not services:
-        raise bad_args("no service specified")
-    if not (command or templates):
+    if not (services or templates or options["env_prefix"]):
+        raise bad_args("no service specified; name a service, or pass --template or --env-prefix")
+    if not (command or templates or options["env_prefix"]):
         raise bad_args("nothing to do; pass a command after --, or a --template")
     if outs and len(outs) != len(templates):
         raise bad_args(
@@ -127,8 +136,8 @@ def on_change(
         service_names = parse_services(services, namespace)
     except ConfigError as error:
         raise bad_args(f"{error}; put the command after --") from None
-    if exec_timeout is None:  # with --once, no later change waits for the command
-        exec_timeout = 0.0 if once else EXEC_TIMEOUT_S
+    # With --once, no later change waits for the command.
+    default_timeout = 0.0 if once else EXEC_TIMEOUT_S
     settings = Settings(
         service_names,
         tuple(command),
@@ -137,8 +146,11 @@ def on_change(
         debounce,
         max_wait,
         once,
-        exec_timeout,
+        default_timeout if exec_timeout is None else exec_timeout,
     )
+    settings = with_program(settings, options)
+    if settings.supervises and exec_timeout is not None:
+        raise bad_args("--exec-timeout does not apply to a program that keeps running; remove it")
     if not keep_credentials:
         drop_credentials()
     if code := _run(session, settings, log_level):
@@ -148,6 +160,7 @@ def on_change(
 def _run(session: Session, settings: Settings, level: str) -> int:
     with importing_grpc():
         from kvstore.agent.exits import StartError
+        from kvstore.agent.on_change.key_snapshot import BadKeyError
         from kvstore.agent.on_change.runner import OnChangeRunner
         from kvstore.agent.on_change.templates import BadTemplateError, TemplateFile
 
@@ -159,7 +172,7 @@ def _run(session: Session, settings: Settings, level: str) -> int:
         files = [TemplateFile(source, out) for source, out in settings.templates]
         with logging_to_stderr(session, level):
             return asyncio.run(connected())
-    except BadTemplateError as error:
+    except (BadKeyError, BadTemplateError) as error:
         raise CliError(str(error)) from None
     except StartError as error:
         raise CliError(error.message, error.code) from None
