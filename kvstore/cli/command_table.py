@@ -34,6 +34,9 @@ COMMANDS: Mapping[str, CommandEntry] = MappingProxyType(
         ),
         "put": CommandEntry(_COMMANDS + "keys", "put", "Write a key.", _KEYS),
         "get": CommandEntry(_COMMANDS + "keys", "get", "Read a key or a range of keys.", _KEYS),
+        "history": CommandEntry(
+            _COMMANDS + "history", "history", "List the versions of a key, newest first.", _KEYS
+        ),
         "del": CommandEntry(
             _COMMANDS + "keys", "delete", "Delete a key or a range of keys.", _KEYS
         ),

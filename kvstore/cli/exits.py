@@ -20,6 +20,7 @@ INVALID_INPUT: Final = 3
 BAD_FEATURE: Final = 4
 INTERRUPTED: Final = 5
 IO: Final = 6
+KEY_NOT_FOUND: Final = 7
 BAD_ARGS: Final = 128
 
 _QUORUM_HINT: Final = (

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import sys
 from typing import Any
 
 import click
@@ -15,8 +17,8 @@ from kvstore.cli.context import (
     read_input,
     takes_one_argument,
 )
-from kvstore.cli.exits import BAD_FEATURE, CliError, bad_args
-from kvstore.cli.options import ClientCommand, TextCommand
+from kvstore.cli.exits import BAD_FEATURE, KEY_NOT_FOUND, CliError, bad_args
+from kvstore.cli.options import LONG_DURATION, ClientCommand, TextCommand
 from kvstore.cli.printers import emit
 from kvstore.client.enums import SortOrder, SortTarget
 
@@ -31,11 +33,22 @@ _TARGETS = {
 }
 
 
+def _ttl_s(context: click.Context, option: click.Parameter, text: str | None) -> int | None:
+    """Parses a duration, or a number of seconds as `lease grant` takes it."""
+    if text is None:
+        return None
+    seconds = int(text) if text.isdecimal() else LONG_DURATION.convert(text, option, context)
+    if not 0 < seconds < 2**63:
+        raise click.BadParameter(f"{text!r:.100} is out of range; use a TTL such as 30s or 12h")
+    return math.ceil(seconds)
+
+
 @click.command(
     cls=TextCommand,
     examples=(
         "kvstore put greeting hello",
         "echo hello | kvstore put greeting",
+        "kvstore put maintenance on --ttl=15m",
         "kvstore put session/7 alice --lease=694d5765fc71500b",
         "kvstore put -- key -value-with-dash",
     ),
@@ -46,17 +59,32 @@ _TARGETS = {
     metavar="ID",
     help="ID of the lease to attach to the key, in hexadecimal.",
 )
+@click.option(
+    "--ttl",
+    metavar="DURATION",
+    callback=_ttl_s,
+    help="Delete the key after this time, such as 30s, 12h or 7d, by attaching it to a new lease.",
+)
 @click.option("--prev-kv", is_flag=True, help="Print the previous key-value pair.")
 @click.option("--ignore-value", is_flag=True, help="Keep the key's current value.")
 @click.option("--ignore-lease", is_flag=True, help="Keep the key's current lease.")
 @click.argument("args", nargs=-1, metavar="KEY [VALUE]", type=click.UNPROCESSED)
 @click.pass_obj
-def put(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
+def put(session: Session, /, args: tuple[str, ...], ttl: int | None, **options: Any) -> None:
     """Write a key. If VALUE is omitted, it is read from standard input, which must not be empty."""
+    if ttl is not None and (options["lease"] or options["ignore_lease"]):
+        other = "--lease" if options["lease"] else "--ignore-lease"
+        raise bad_args(f"`--ttl` and `{other}` cannot be set at the same time, choose one")
     key, arguments = put_arguments(args, options)
     if "value" not in arguments:
         arguments["value"] = b"" if options["ignore_value"] else _value_from_input()
-    session.printer.show("put", session.call(client.operations.put(key, **arguments)))
+    if ttl is None:
+        response = session.call(client.operations.put(key, **arguments))
+    else:
+        from kvstore.cli.expiring_put import put_with_ttl
+
+        response = put_with_ttl(session, key, ttl, arguments)
+    session.printer.show("put", response)
 
 
 def _value_from_input() -> bytes:
@@ -76,6 +104,8 @@ def put_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes
     if not 1 <= len(args) <= 2:
         raise bad_args("put command needs 1 argument and input from stdin or 2 arguments")
     arguments: dict[str, Any] = {**options, "lease": lease}
+    if arguments.pop("ttl", None) is not None:
+        raise bad_args("a transaction cannot grant a lease; use `lease grant` and `--lease`")
     if len(args) == 2:
         if options["ignore_value"]:
             raise bad_args("put command needs only 1 argument when 'ignore-value' is set")
@@ -87,6 +117,7 @@ def put_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes
     cls=ClientCommand,
     examples=(
         "kvstore get greeting",
+        "kvstore get tls/cert --raw > cert.der # exactly the value's bytes",
         "kvstore get services/ --prefix --keys-only",
         "kvstore get a m                       # keys from a up to, not including, m",
         "kvstore get greeting --rev=42 -w json # as it was at revision 42",
@@ -114,6 +145,12 @@ def put_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes
     "--print-value-only", is_flag=True, help="Print only the values (requires -w simple)."
 )
 @click.option(
+    "--raw",
+    is_flag=True,
+    help="Print exactly the value of one key, without a newline. Exit with code "
+    f"{KEY_NOT_FOUND} if the key does not exist.",
+)
+@click.option(
     "--consistency",
     default="l",
     show_default=True,
@@ -129,21 +166,47 @@ def put_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes
 )
 @click.argument("args", nargs=-1, metavar="KEY [RANGE_END]", type=click.UNPROCESSED)
 @click.pass_obj
-def get(session: Session, /, args: tuple[str, ...], **options: Any) -> None:
+def get(session: Session, /, args: tuple[str, ...], raw: bool, **options: Any) -> None:
     """Read a key or a range of keys."""
     if options["print_value_only"] and session.output_format != "simple":
         raise bad_args("print-value-only is only for `--write-out=simple`")
     session.reject_formats("table")
     key, arguments = get_arguments(args, options)
+    if raw:
+        _print_raw(session, key, arguments)
+        return
     response = session.call(client.operations.range(key, **arguments))
     session.printer.show(
         "get", response, count_only=options["count_only"], values_only=options["print_value_only"]
     )
 
 
+def _print_raw(session: Session, key: bytes, arguments: dict[str, Any]) -> None:
+    if any(arguments.get(name) for name in ("prefix", "from_key", "range_end")):
+        raise bad_args("`--raw` prints one key; remove `--prefix`, `--from-key` or the range end")
+    if arguments["keys_only"] or arguments["count_only"]:
+        raise bad_args("`--raw` prints a value; remove `--keys-only` or `--count-only`")
+    if session.output_format != "simple" or session.printer.hex:
+        raise bad_args("`--raw` prints a value unchanged; remove `--write-out` or `--hex`")
+    response = session.call(client.operations.range(key, **arguments))
+    if not response.kvs:
+        revision = arguments["revision"] or response.header.revision
+        raise CliError(
+            f"key {key.decode(errors='backslashreplace')!r} not found at revision {revision}; "
+            "`kvstore history` shows whether it was deleted",
+            KEY_NOT_FOUND,
+        )
+    if sys.stdout.isatty():  # A value must not be able to send commands to the terminal.
+        emit((response.kvs[0].value,))
+    else:
+        click.echo(response.kvs[0].value, nl=False)
+
+
 def get_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes, dict[str, Any]]:
     """Returns the key and the keyword arguments for a range request."""
     key, arguments = _key_range(args, "get", options)
+    if options.get("raw"):
+        raise bad_args("`--raw` cannot be used in a transaction; remove it")
     if options["consistency"] not in ("l", "s"):
         raise CliError(f'unknown consistency flag "{options["consistency"]}"', BAD_FEATURE)
     if options["print_value_only"] and options["keys_only"]:
