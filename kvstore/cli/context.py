@@ -96,12 +96,12 @@ class Session(AbstractContextManager["Session"]):
         """The token from a flag or environment variable, or ""."""
         return str(self._login.get("token", ""))
 
-    def connect_async(self, **changes: Any) -> AsyncClient:
-        """Returns a new asyncio client with the session's settings, overridden by `changes`. The
-        caller must close it."""
+    def connect_async(self, endpoints: tuple[str, ...] = (), **changes: Any) -> AsyncClient:
+        """Returns a new asyncio client with the session's settings, overridden by `endpoints` and
+        `changes`. The caller must close it."""
         with importing_grpc():
             from kvstore.client.aio import AsyncClient
-        return AsyncClient(self.endpoints, **{**self._arguments(), **changes})
+        return AsyncClient(endpoints or self.endpoints, **{**self._arguments(), **changes})
 
     def _arguments(self) -> dict[str, Any]:
         """Returns the client's keyword arguments for the global flags."""

@@ -5,18 +5,23 @@ from __future__ import annotations
 import os
 import stat
 import sys
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 
 from kvstore.base.parsing.go_values import parse_list
 from kvstore.cli.backup_files import backup_source, revision_option, warn
 from kvstore.cli.context import Session, takes_one_argument
-from kvstore.cli.exits import IO, CliError, bad_args
+from kvstore.cli.exits import IO, CliError, bad_args, describe_error
+from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import CleanUpCommand, ClientGroup
 from kvstore.server.urls import BadUrlError, check_advertised
+
+if TYPE_CHECKING:
+    from kvstore.cli.snapshot_members import Member
 
 SOURCE: Final = backup_source()
 
@@ -32,7 +37,10 @@ def snapshot() -> None:
 
 @snapshot.command(
     cls=CleanUpCommand,
-    examples=("kvstore --endpoints=10.0.0.1:2379 snapshot save backup.db",),
+    examples=(
+        "kvstore --endpoints=10.0.0.1:2379 snapshot save backup.db",
+        "kvstore --endpoints=10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 snapshot save backup.db",
+    ),
 )
 @click.option(
     "--allow-stale",
@@ -45,14 +53,19 @@ def save(session: Session, /, file: str, allow_stale: bool, **options: Any) -> N
     """Save a verified snapshot of one member to a file. The member keeps serving.
 
     The backup contains every write acknowledged before the command started. If the member cannot
-    confirm that, the command fails. If FILE is -, write to standard output.
+    confirm that, the command fails. With several endpoints, it uses the first member that is up to
+    date, and reports which. If FILE is -, write to standard output.
     """
-    if len(session.endpoints) != 1:
-        endpoints = " ".join(session.endpoints)
-        raise bad_args(
-            f"snapshot must be requested to one selected node, not multiple [{endpoints}]"
-        )
-    download = partial(_download, session, allow_stale=allow_stale)
+    if len(session.endpoints) == 1:
+        download = partial(_download, session, session.endpoints[0], allow_stale=allow_stale)
+    else:
+        with importing_grpc():
+            from kvstore.cli.snapshot_members import choose_members
+
+        members = choose_members(session, allow_stale=allow_stale)
+        # Logins and a destination's own requests must avoid the other members too.
+        session.endpoints = tuple(each.endpoint for each in members)
+        download = partial(_download_from_any, session, members, allow_stale=allow_stale)
     if SOURCE.of(file, options).store(session, download):
         return
     to_stdout = file == "-" or _is_stdout(file)
@@ -66,7 +79,33 @@ def save(session: Session, /, file: str, allow_stale: bool, **options: Any) -> N
     click.echo(f"Snapshot saved {destination}", err=to_stdout)
 
 
-def _download(session: Session, target: Path | BinaryIO, *, allow_stale: bool) -> str:
+def _download_from_any(
+    session: Session, members: Sequence[Member], target: Path | BinaryIO, *, allow_stale: bool
+) -> str:
+    """Like `_download`, but continues with the next member if one fails."""
+    from kvstore.client import DeadlineError, SnapshotCorruptError, UnavailableError
+
+    member, *others = members
+    header = member.status.header
+    click.echo(
+        f"Saving from member {header.member_id:x} at {member.endpoint}, which has reached revision "
+        f"{header.revision}",
+        err=True,
+    )
+    try:
+        return _download(session, member.endpoint, target, allow_stale=allow_stale)
+    except (CliError, DeadlineError, SnapshotCorruptError, UnavailableError) as error:
+        # What was written to a pipe or a device cannot be taken back.
+        can_restart = isinstance(target, Path) and (target.is_file() or not target.exists())
+        if not (others and can_restart):
+            raise
+        warn(f"skipping {member.endpoint}: {describe_error(error)}")
+    return _download_from_any(session, others, target, allow_stale=allow_stale)
+
+
+def _download(
+    session: Session, endpoint: str, target: Path | BinaryIO, *, allow_stale: bool
+) -> str:
     """Writes a snapshot to the target. Returns the member's warning, if any."""
     from kvstore.cli.progress import progress_bar
     from kvstore.client import StaleSnapshotError
@@ -75,13 +114,13 @@ def _download(session: Session, target: Path | BinaryIO, *, allow_stale: bool) -
         with progress_bar("Saving", sizes=True) as update:
             return session.client.snapshot(
                 target,
-                endpoint=session.endpoints[0],
+                endpoint=endpoint,
                 progress=lambda received, remaining: update(received, received + remaining),
                 allow_stale=allow_stale,
             ).warning
     except StaleSnapshotError as error:
         raise CliError(
-            f"cannot save a backup of {session.endpoints[0]}: {error.reason}; use another member, "
+            f"cannot save a backup of {endpoint}: {error.reason}; use another member, "
             "or add --allow-stale to save what this one has"
         ) from None
 
