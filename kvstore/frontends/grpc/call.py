@@ -258,6 +258,7 @@ class Method:
         "received",
         "sent",
         "service",
+        "size_factor",
         "started",
     )
     kind = ""
@@ -265,6 +266,8 @@ class Method:
     def __init__(self, path: str) -> None:
         self.path = path
         self.service, self.name = path[1:].split("/")
+        self.size_factor = 1
+        """The multiple of the largest message that a request of this method may have."""
         self.started = 0
         self.received = 0
         self.sent = 0

@@ -7,14 +7,16 @@ for speed.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import cache, partial
 from inspect import isasyncgenfunction
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final, NamedTuple
 
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from kvstore.base.protobuf_wire import read_varint
 from kvstore.errors import Code, EtcdError, UnparsedRequestError
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.frontends.grpc.encoding import serialize
@@ -27,6 +29,10 @@ from kvstore.store.member.member import Member
 
 RpcHandler = Callable[[Any, Call], Coroutine[Any, Any, Message | bytes]]
 """Takes the request and the call, and returns the response."""
+
+_VARINT: Final = 0
+_BYTES: Final = 2
+_FIELDS_PER_SLICE: Final = 2_000
 
 
 def rpc[H: Callable[..., Any]](name: str, *, learner: bool = False) -> Callable[[H], H]:
@@ -50,6 +56,17 @@ def message_types(path: str) -> tuple[type[Message], type[Message]]:
     return GetMessageClass(descriptor.input_type), GetMessageClass(descriptor.output_type)
 
 
+class LargeRequest(NamedTuple):
+    """A unary RPC whose requests may be larger than those of the others."""
+
+    name: str
+    size_factor: int
+    """The multiple of the usual limit."""
+    fields_max: int
+    """A request with more fields at its top level is rejected unparsed, because millions of empty
+    ones would take thirty times their size."""
+
+
 class RpcService:
     """The definition of a gRPC service: its path and its `@rpc` methods."""
 
@@ -59,6 +76,7 @@ class RpcService:
     """The prefix of validation error messages."""
     small_requests: ClassVar[tuple[str, ...]] = ()
     """The unary request types that are rejected unparsed above `SMALL_REQUEST_BYTES`."""
+    large_requests: ClassVar[tuple[LargeRequest, ...]] = ()
     waiting: ClassVar[tuple[str, ...]] = ()
     """The unary RPCs that can wait by design, and so never count as slow."""
 
@@ -93,7 +111,25 @@ class GrpcService(RpcService):
         """Registers a unary method."""
         path = self._definition.path + name
         unary = partial(self._run_unary, message_types(path)[0], handler)
+        large = next((each for each in self._definition.large_requests if each.name == name), None)
+        if large is not None:
+            unary = partial(self._run_large, large, unary)
         self._interceptors.unary(table, path, unary, learner=learner)
+        if large is not None and (method := table.get(path)) is not None:
+            method.size_factor = large.size_factor
+
+    async def _run_large(
+        self, large: LargeRequest, run: Callable[[Call], Awaitable[bytes]], call: Call
+    ) -> bytes:
+        if len(call.payload) > SMALL_REQUEST_BYTES and await _exceeds(
+            call.payload, large.fields_max
+        ):
+            raise UnparsedRequestError(
+                Code.INVALID_ARGUMENT,
+                f"{self._definition.error_prefix}: request is too large: it has more than "
+                f"{large.fields_max} fields; split it into several",
+            )
+        return await run(call)
 
     def _start_stream(
         self, kind: type[Message], method: Callable[..., AsyncIterator[bytes]], call: Call
@@ -122,3 +158,20 @@ class GrpcService(RpcService):
         """Returns the encoded header to prepend to responses. Most services have none or set the
         field themselves."""
         return b""
+
+
+async def _exceeds(payload: bytes, fields_max: int) -> bool:
+    """Returns whether a message has more than `fields_max` fields. It must have only those of
+    integers, bytes and messages."""
+    offset, end = 0, len(payload)
+    for count in range(1, fields_max + 1):
+        tag, offset = read_varint(payload, offset, end)
+        if tag & 7 not in (_VARINT, _BYTES):
+            raise EtcdError(Code.INTERNAL, f"grpc: error unmarshalling request: unknown tag {tag}")
+        value, offset = read_varint(payload, offset, end)
+        offset += value if tag & 7 == _BYTES else 0
+        if offset >= end:
+            return False
+        if count % _FIELDS_PER_SLICE == 0:
+            await asyncio.sleep(0)
+    return True

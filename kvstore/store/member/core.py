@@ -59,7 +59,8 @@ from kvstore.store.member.stages import StageRecorder
 from kvstore.store.member.timing import Timing, timeout_error
 from kvstore.store.member.writes.proposals import Pending, Proposals, RequestIds
 from kvstore.store.member.writes.quota_tracker import QuotaTracker
-from kvstore.store.statemachine import MEMBER, ApplyResult, Principal, StateMachine
+from kvstore.store.statemachine import ApplyResult, Principal, StateMachine
+from kvstore.store.statemachine.auth.principal import is_member
 from kvstore.store.statemachine.command import CommandKind, encode, encode_as
 from kvstore.store.statemachine.features import AUTH, ZOOKEEPER, ZOOKEEPER_DISABLED
 from kvstore.store.storage.wal.log import WalBatch
@@ -249,7 +250,7 @@ class MemberCore:
         """Replicates a command on behalf of `principal`, and calls `done` once it is applied
         locally. `growth_bytes` is what it adds to the store, if that is more than its size."""
         # Internal commands have their own limits, and must not fail on the client request limit.
-        is_request = kind not in _INTERNAL_KINDS and principal is not MEMBER
+        is_request = kind not in _INTERNAL_KINDS and not is_member(principal)
         if not self._admits(len(payload) if is_request else 0, done):
             return
         if kind == CommandKind.ZNODES and ZOOKEEPER not in self.machine.features:

@@ -159,7 +159,7 @@ class _SingleRequest(Call, ABC):
             inbox = self._inbox = Inbox(
                 self._connection,
                 self._stream_id,
-                self._context.max_message_bytes,
+                self._context.max_message_bytes * self.method.size_factor,
                 self._request.encoding,
             )
             self._watch_deadline()

@@ -44,7 +44,8 @@ from kvstore.store.member.roles import ReadingMember
 from kvstore.store.member.runtime import MemberRuntime
 from kvstore.store.member.writes.quota_tracker import QuotaTracker
 from kvstore.store.member.writes.surveyor import Measurement, WriteSurveyor
-from kvstore.store.statemachine import MEMBER, ApplyResult, Principal
+from kvstore.store.statemachine import ApplyResult, Principal
+from kvstore.store.statemachine.auth.principal import is_member
 from kvstore.store.statemachine.command import CommandKind
 from kvstore.store.statemachine.cost import (
     ALLOWANCE_EXCEEDED,
@@ -187,7 +188,7 @@ class WriteAdmission:
             if not values:
                 cost = Cost(work_bytes, 0, growth_bytes)
 
-        if len(payload) > self._member.config.max_request_bytes and principal is not MEMBER:
+        if len(payload) > self._member.config.max_request_bytes and not is_member(principal):
             done(None, REQUEST_TOO_LARGE)
         elif self._is_closed:
             done(None, STOPPED)

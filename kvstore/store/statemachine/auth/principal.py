@@ -75,6 +75,12 @@ MEMBER_FOR_CLIENT: Final = Principal(AuthMethod.MEMBER, at=1)
 """A member that stores a client's data. It has full access too, but all quotas of keys apply."""
 
 
+def is_member(principal: Principal | None) -> bool:
+    """Returns whether a member writes, for itself or for a client. Its requests have their own
+    limits of size."""
+    return principal is MEMBER or principal is MEMBER_FOR_CLIENT
+
+
 def split(payload: bytes) -> tuple[int, bytes, bytes]:
     """Splits an AS_USER payload into the command kind, `Principal.packed` and the inner payload."""
     if len(payload) < _HEAD_BYTES:
