@@ -5,16 +5,19 @@ Names and values are text. Bytes that are not UTF-8 become surrogates, which the
 
 from __future__ import annotations
 
+import json
+from contextlib import suppress
 from typing import Any, Final
 
 from jinja2 import Undefined
 
-from kvstore.agent.on_change.key_names import as_directory, is_directory_marker, quoted
+from kvstore.agent.on_change.key_names import is_directory_marker, quoted
 from kvstore.agent.on_change.key_snapshot import BadKeyError, KeySnapshot
+from kvstore.model.names import as_directory
 
 _REQUIRED: Final = object()
 
-type _Node = dict[str, _Node] | str
+type _Node = dict[str, _Node] | list[Any] | str
 
 
 class KeyFunctions:
@@ -54,15 +57,15 @@ class KeyFunctions:
             node = root
             for depth, parent in enumerate(parents, 1):
                 child = node.setdefault(parent, {})
-                if isinstance(child, str):
+                if not isinstance(child, dict):
                     above = directory + b"/".join(name.split(b"/")[:depth])
                     raise BadKeyError(
                         f"cannot build a tree: {quoted(above)} has both a value and the key "
                         f"{quoted(directory + name)} below it; delete one of them, or use keys()"
                     )
                 node = child
-            node[last] = _text(value)
-        return _with_lists(root)
+            node[last] = _text_or_list(_text(value))
+        return root
 
     def _list(self, prefix: object) -> tuple[bytes, dict[bytes, bytes]]:
         self.were_called = True
@@ -70,13 +73,21 @@ class KeyFunctions:
         return directory, self._snapshot.listing(directory)
 
 
-def _with_lists(node: _Node) -> Any:
-    """Converts each mapping whose names are exactly 0, 1, 2 and so on to a list."""
-    if isinstance(node, str):
-        return node
-    if node and all(str(index) in node for index in range(len(node))):
-        return [_with_lists(node[str(index)]) for index in range(len(node))]
-    return {name: _with_lists(child) for name, child in node.items()}
+def _text_or_list(text: str) -> list[Any] | str:
+    """Returns a JSON array, as which `kvstore config` stores a list, with its scalars as typed."""
+    if text.startswith("["):
+        with suppress(ValueError, RecursionError):
+            items = json.loads(text, parse_int=str, parse_float=str, parse_constant=str)
+            return [_as_typed(each) for each in items]
+    return text
+
+
+def _as_typed(item: Any) -> Any:
+    if isinstance(item, list):
+        return [_as_typed(each) for each in item]
+    if isinstance(item, dict):
+        return {name: _as_typed(each) for name, each in item.items()}
+    return item if isinstance(item, str) else json.dumps(item)
 
 
 def _argument(value: object, subject: str) -> bytes:

@@ -5,14 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-SECRETS_PREFIX: Final = b"/kvstore/secrets/"
-_BOOKKEEPING: Final = b"/.kvstore/"
-"""The path segment under which kvstore keeps its own records, such as a prefix's history."""
-
-
-def as_directory(prefix: bytes) -> bytes:
-    """Returns the prefix with a final slash, so that `/shop` does not match `/shopping`."""
-    return prefix if prefix.endswith(b"/") else prefix + b"/"
+_SECRETS_PREFIX: Final = b"/kvstore/secrets/"
 
 
 def directories_of(key: bytes) -> Iterator[bytes]:
@@ -22,12 +15,9 @@ def directories_of(key: bytes) -> Iterator[bytes]:
         yield key[:end]
 
 
-def hidden_directory(key: bytes) -> bytes:
-    """Returns the directory of secrets or internal records that contains the key, or b""."""
-    if key.startswith(SECRETS_PREFIX):
-        return SECRETS_PREFIX
-    position = (b"/" + key).find(_BOOKKEEPING)
-    return b"" if position < 0 else key[: position + len(_BOOKKEEPING) - 1]
+def is_secret(key: bytes) -> bool:
+    """Whether a key holds an encrypted secret."""
+    return key.startswith(_SECRETS_PREFIX)
 
 
 def is_directory_marker(name: bytes, value: bytes) -> bool:

@@ -8,15 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
-from itertools import batched, groupby
+from itertools import batched
 from typing import Any, Final
 
-from kvstore.agent.on_change.key_names import (
-    SECRETS_PREFIX,
-    directories_of,
-    hidden_directory,
-    quoted,
-)
+from kvstore.agent.on_change.key_names import directories_of, is_secret, quoted
 from kvstore.client import operations
 from kvstore.client.call import Unary, as_is
 from kvstore.client.errors import InvalidRequestError, PermissionDeniedError
@@ -91,28 +86,17 @@ class KeySnapshot:
         self._values[key] = response.kvs[0].value if response.kvs else None
 
     def _scan(self, prefix: bytes) -> Iterator[Any]:
-        """Yields the visible keys. It reads names first, so that no hidden value is downloaded."""
+        """Yields the keys under a prefix, except secrets."""
         start, end = prefix, prefix_end(prefix)
         while True:
-            page = self._range(start, end, keys_only=True, limit=SCAN_PAGE)
-            names: list[bytes] = [kv.key for kv in page.kvs]
-            for hidden, group in groupby(names, hidden_directory):
-                if not hidden:
-                    run = list(group)
-                    response = self._range(run[0], run[-1] + b"\0")
-                    self._charge(response)
-                    yield from response.kvs
+            page = self._read(
+                operations.range(start, range_end=end, revision=self.revision, limit=SCAN_PAGE)
+            )
+            self._charge(page)
+            yield from (kv for kv in page.kvs if not is_secret(kv.key))
             if not page.more:
                 return
-            hidden = hidden_directory(names[-1])
-            start = prefix_end(hidden) if hidden else names[-1] + b"\0"
-
-    def _range(self, start: bytes, end: bytes, *, keys_only: bool = False, limit: int = 0) -> Any:
-        return self._read(
-            operations.range(
-                start, range_end=end, revision=self.revision, keys_only=keys_only, limit=limit
-            )
-        )
+            start = page.kvs[-1].key + b"\0"
 
     def _read(self, operation: Unary[Any]) -> Any:
         response = self._call(operation._replace(convert=as_is))
@@ -129,16 +113,10 @@ class KeySnapshot:
 
 
 def _check_visible(key: bytes) -> None:
-    hidden = hidden_directory(key)
-    if hidden == SECRETS_PREFIX:
+    if is_secret(key):
         raise BadKeyError(
             f"cannot read {quoted(key)}: secrets are not written to files or variables; let the "
             "application read it, for example with `kvstore secret get`"
-        )
-    if hidden:
-        raise BadKeyError(
-            f"cannot read {quoted(key)}: {quoted(hidden)} holds kvstore's own records; read a key "
-            "outside it"
         )
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from itertools import pairwise, takewhile
 from typing import Final
 
-from kvstore.agent.on_change.key_names import directories_of, hidden_directory, quoted
+from kvstore.agent.on_change.key_names import directories_of, is_secret, quoted
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.watch import AsyncWatch
@@ -119,7 +119,7 @@ class KeyWatch:
     def _was_read(self, key: bytes) -> bool:
         if key in self._keys:
             return True
-        return not hidden_directory(key) and not self._prefixes.isdisjoint(directories_of(key))
+        return not is_secret(key) and not self._prefixes.isdisjoint(directories_of(key))
 
     def _report_change(self) -> None:
         self.changed = True

@@ -89,18 +89,17 @@ def logged(directory: Path, text: str) -> None:
 
 def test_functions(client: Client, tmp_path: Path) -> None:
     write(client, {"active": "db", "db/host": "h", "db/": "", "json": '{"a": 1}', "bin": b"\xff\0"})
-    write(client, {f"hosts/{number}": f"h{number}" for number in range(11)})
-    write(client, {".kvstore/1": "old", "db/.kvstore/1": "old"})
+    write(client, {"hosts": '["h",1.10,true]'})
     client.put("/shopping", "unrelated")
     text = """{{ key("/shop/" ~ key("/shop/active") ~ "/host") }} {{ key("/shop/none", 5) }}
 {{ keys("/shop/db") | tojson }} {{ tree("/shop") | list | join(",") }}
-{{ tree("/shop/").db | tojson }} {{ tree("/shop/").hosts[-2:] | map("upper") | sort | join }}
+{{ tree("/shop/").db | tojson }} {{ tree("/shop/").hosts | join(",") }}
 {{ (key("/shop/json") | fromjson).a }} {{ key("/shop/bin") }}"""
     kvstore(*on_change(client), *template(tmp_path, text), "--once")
     assert (tmp_path / "out").read_bytes().splitlines() == [
         b"h 5",
         b'{"": "", "host": "h"} active,bin,db,hosts,json',
-        b'{"host": "h"} H10H9',
+        b'{"host": "h"} h,1.10,true',
         b"1 \xff\0",
     ]
     assert (tmp_path / "out").stat().st_mode & 0o777 == 0o600
@@ -112,7 +111,6 @@ def test_functions(client: Client, tmp_path: Path) -> None:
         ('\n{{ key("/shop/none") }}', "out.j2:2: key '/shop/none' does not exist"),
         ('{% include "part.j2" %}', "part.j2:3: key '/shop/none' does not exist"),
         ('{{ key("/kvstore/secrets/a", "") }}', "secrets are not written"),
-        ('{{ key("/shop/.kvstore/a", "") }}', "kvstore's own records"),
         ('{{ tree("/shop/") }}', "'/shop/a' has both a value and the key '/shop/a/items'"),
         ('{{ tree("/shop/a").items }}', 'write ["items"]'),
         ('\n\n{{ key("/shop/a") | fromjson }}', "out.j2:3: Expecting value"),
@@ -130,27 +128,26 @@ def test_errors_leave_the_output(client: Client, tmp_path: Path, text: str, mess
     assert (tmp_path / "out").read_text() == "old"
 
 
-def test_snapshot_keeps_its_revision_and_downloads_no_history(client: Client) -> None:
-    write(client, {"a": "1", "b/c": "1", "z": "1", "b/.kvstore/1": "x" * 100_000})
-    sizes = []
+def test_snapshot_keeps_its_revision(client: Client) -> None:
+    write(client, {"a": "1", "b/c": "1", "z": "1"})
 
     def call(operation: Any) -> Any:
         response = client.call(operation)
-        sizes.append(response.ByteSize())
         write(client, {"a": "2", "b/c": "2", "b/d": "2", "z": "2"})
         return response
 
     snapshot = KeySnapshot(call, expected=[b"/shop/a"])
     assert (snapshot.get(b"/shop/a"), snapshot.get(b"/shop/z")) == (b"1", b"1")
     assert snapshot.listing(b"/shop/") == {b"a": b"1", b"b/c": b"1", b"z": b"1"}
-    assert sum(sizes) < 2000
 
 
-def test_listing_continues_after_pages_of_history(
+def test_listing_reads_all_pages_and_omits_secrets(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.agent.on_change.key_snapshot.SCAN_PAGE", 2)
-    write(client, {f".kvstore/{number}": "" for number in range(5)} | dict.fromkeys("-abc", "1"))
+    write(client, dict.fromkeys("-abc", "1"))
+    client.put("/kvstore/secrets/a", "encrypted")
+    assert not [each for each in KeySnapshot(client.call).listing(b"/") if b"secrets" in each]
     assert list(KeySnapshot(client.call).listing(b"/shop/")) == [b"-", b"a", b"b", b"c"]
 
 
@@ -264,7 +261,7 @@ def test_user_with_narrow_permissions(tmp_path: Path) -> None:
 
 
 def test_variables(client: Client) -> None:
-    write(client, {"a/db/host": "one", "a/max-size": "5", "a/.kvstore/1": "x", "a/bin": b"\0"})
+    write(client, {"a/db/host": "one", "a/max-size": "5", "a/bin": b"\0"})
     write(client, {"b/db/host": "two\n", "b/java_opts": "-Xmx1g"})
     options = ["--env-prefix=/shop/a", "--env-prefix=/shop/b/", "--env-prefix=/shop/none/"]
     options += ["--env-exclude=BI*", "--once"]
@@ -288,7 +285,7 @@ def test_variables(client: Client) -> None:
         ({"0": "hidden"}, "cannot start with a digit"),
         ({"a": "x" * 140_000}, "has 140000 bytes"),
         (dict.fromkeys("abcdef", "x" * 100_000), "the environment is too large"),
-        ({".kvstore/1": "hidden"}, "no keys for the environment under '/shop/'"),
+        ({}, "no keys for the environment under '/shop/'"),
     ],
 )
 def test_unusable_keys_start_nothing(client: Client, values: dict[str, Any], message: str) -> None:

@@ -2,25 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
-from kvstore.agent.on_change.key_names import hidden_directory
 from kvstore.agent.on_change.key_watch import WATCHES_MAX, watch_groups
 from kvstore.agent.on_change.protected_variables import is_protected
-
-
-@pytest.mark.parametrize(
-    ("key", "directory"),
-    [
-        (b"/shop/.kvstore/history/1", b"/shop/.kvstore/"),
-        (b".kvstore/1", b".kvstore/"),
-        (b"/kvstore/secrets/shop/password", b"/kvstore/secrets/"),
-        (b"/shop/.kvstore", b""),
-        (b"/shop/my.kvstore/a", b""),
-    ],
-)
-def test_hidden_directories(key: bytes, directory: bytes) -> None:
-    assert hidden_directory(key) == directory
 
 
 def test_a_prefix_absorbs_the_keys_and_prefixes_below_it() -> None:

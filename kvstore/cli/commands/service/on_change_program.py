@@ -10,11 +10,11 @@ from typing import Any, Final
 import click
 
 from kvstore.agent.limits import DEFAULT_STOP_TIMEOUT_S
-from kvstore.agent.on_change.key_names import as_directory
 from kvstore.agent.on_change.settings import EnvironmentSettings, Settings
 from kvstore.cli.context import as_bytes
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import DURATION
+from kvstore.model.names import as_directory
 
 
 def _signal(
