@@ -62,6 +62,7 @@ nav:
   - Tutorials:
       - tutorials/getting-started.md
       - tutorials/service-discovery.md
+      - tutorials/configuration.md
       - tutorials/mesh-policies.md
       - tutorials/api-gateway.md
   - How-to guides:
@@ -108,6 +109,7 @@ nav:
       - Command line:
           - reference/cli.md
           - reference/commands.md
+          - reference/config.md
           - reference/flags.md
       - Python:
           - reference/python-client.md

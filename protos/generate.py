@@ -19,7 +19,7 @@ TARGET = HERE.parent / "kvstore" / "pb"
 PROTOS = (
     *("kv", "auth", "rpc", "v3lock", "v3election", "health", "reflection", "registry", "tokens"),
     *("secrets", "identity", "mesh", "gateway", "authorization", "etcd_files"),
-    *("diagnostics", "zookeeper", "consul", "xds_outline", "roles", "quotas"),
+    *("diagnostics", "zookeeper", "consul", "xds_outline", "roles", "quotas", "config"),
 )
 
 

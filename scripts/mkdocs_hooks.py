@@ -79,7 +79,10 @@ MODULE_PAGES = {
     "web": [f"kvstore.integrations.{name}" for name in ("asgi", "wsgi", "serving")],
     "testing": ["kvstore.testing", "kvstore.testing.fixtures"],
     "recipes": ["kvstore.client.recipes"],
-    "admin": [f"kvstore.client.{name}" for name in ("users", "secrets", "mesh", "gateway")],
+    "admin": [
+        f"kvstore.client.{name}"
+        for name in ("config", "users", "quotas", "secrets", "mesh", "gateway")
+    ],
     "errors": ["kvstore.errors"],
 }
 """The pages of the Python API reference that document whole modules."""

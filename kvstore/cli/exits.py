@@ -172,6 +172,11 @@ def _describe_rpc_error(failure: Exception) -> tuple[str, int]:
     return _unwrapped(failure.message) + (f"\n  {hint}" if hint else ""), code
 
 
+def as_cli_error(failure: Exception) -> CliError:
+    """Returns the message and the exit code with which an exception ends a command."""
+    return CliError(*_describe(failure))
+
+
 def describe_error(failure: Exception, *, short: bool = False) -> str:
     """Returns the error message for a failed request. `short` omits the hint."""
     if not short:

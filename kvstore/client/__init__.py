@@ -11,6 +11,7 @@ from kvstore.client import lazy
 
 if TYPE_CHECKING:
     # Submodules are exposed as attributes and imported on first use.
+    from kvstore.client import config as config
     from kvstore.client import gateway as gateway
     from kvstore.client import identities as identities
     from kvstore.client import limits as limits

@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 
 from kvstore import __version__
+from kvstore.client import config
+from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.model.instances import Status
 from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
 from kvstore.registry.usage.quotas import Subject, SubjectKind, set_quotas
@@ -130,6 +132,35 @@ async def test_usage_of_many_namespaces_starts_with_the_fullest(tmp_path: Path) 
             assert sum(each.endswith("/api/v1/usage") for each in tab.requested_urls) <= 2
 
 
+async def apply_config(frontends: Frontends, prefix: str, values: Any, message: str) -> None:
+    operation = config.apply(prefix, values, message=message)
+    calls = next(iter(frontends.apis.values())).context.serve.rpc_client()
+    await calls.call(operation.method.path, operation.request, CallerInfo({}, "test", None))
+
+
+@in_real_time("drives a browser")
+async def test_config_history_shows_differences(tmp_path: Path) -> None:
+    require("chromium")
+    async with site(tmp_path) as frontends:
+        values = {f"key-{at:03}": "1" for at in range(150)}
+        await apply_config(frontends, "/shop/", values | {MARKUP: "a\nold"}, "First")
+        await apply_config(frontends, "/shop/", {MARKUP: f"a\n{MARKUP}"}, MARKUP)
+        async with open_ui(frontends, "config") as tab:
+            await tab.until("document.querySelector('h1')?.innerText == '1 prefix has a history'")
+            await tab.click("tbody a")
+            await tab.until("document.querySelector('.difference')")
+            shown = await tab.run("document.querySelector('.difference').innerText")
+            assert shown.splitlines() == ["  a", "− old", f"+ {MARKUP}"]
+            assert await tab.run("document.querySelectorAll('main img').length") == 0
+            await tab.click("tbody tr:last-child a")
+            await tab.until("document.querySelectorAll('.difference').length == 100")
+            await tab.click(".changes p:last-child a")
+            await tab.until("document.querySelectorAll('.difference').length == 51")
+            await tab.run("location.hash = '#/config?prefix=/shop/&version=7'")
+            await tab.until("document.querySelector('.remark')?.innerText.includes('Version 7')")
+            assert await tab.run("document.querySelectorAll('.difference').length") == 0
+
+
 DISCONNECTED = """(async () => {
   const { cluster } = await import(new URL("ui/-/views/cluster.js", document.baseURI));
   const members = [{ id: "1", name: "n1", connected: false, answers: false }];
@@ -153,7 +184,10 @@ async def test_cluster_view_renders_a_disconnected_member(tmp_path: Path) -> Non
         assert await tab.run(DISCONNECTED)
 
 
-VIEWS = ("services", "services/s-0", "mesh", "gateway", "keys", "keys/greeting", "usage", "cluster")
+VIEWS = (
+    *("services", "services/s-0", "mesh", "gateway", "keys", "keys/greeting"),
+    *("config", "usage", "cluster"),
+)
 SEEN = """new MutationObserver(() => {
   if (!window.seenAt && document.querySelector('li a.row')) window.seenAt = performance.now();
 }).observe(document, {childList: true, subtree: true});"""

@@ -40,6 +40,8 @@ REASONS: Final = {
         *_of("zookeeper", "AUTH, SASL, REMOVE_WATCHES"),
     ],
     "It returns one record, or a summary, whose size is limited.": [
+        *_rpcs("Config", "ListVersions"),
+        *_of("ui", "GET /config/versions"),
         *_rpcs("Cluster", "MemberList"),
         *_rpcs("Maintenance", "Alarm Status"),
         *_rpcs("Auth", "AuthStatus"),
@@ -89,11 +91,14 @@ REASONS: Final = {
         *_of("zookeeper", "SET_WATCHES"),  # like SET_WATCHES2
     ],
     "A member runs only a fixed number of them at a time.": [
+        *_rpcs("Config", "ListPrefixes"),
+        *_of("ui", "GET /config/prefixes"),
         *_rpcs("Maintenance", "Snapshot Defragment"),
         *_of("consul", "GET snapshot, PUT snapshot"),
         *_of("ui", "GET /events"),
     ],
     "It administers the cluster, its users or its mesh, and so needs that permission.": [
+        *_rpcs("Config", "DeleteHistory"),
         *_rpcs("Cluster", "MemberAdd MemberRemove MemberUpdate MemberPromote"),
         *_rpcs("Maintenance", "MoveLeader Downgrade"),
         *_rpcs("Auth", "AuthEnable AuthDisable UserAdd UserDelete UserGrantRole UserRevokeRole"),

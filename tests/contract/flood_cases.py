@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
+from random import Random
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
@@ -104,6 +105,17 @@ def large_leader(c: FloodClient) -> None:
     c.member.rpc(RPC_PATHS["KV/Put"], key=b"large/leader", value=bytes(MAX_VALUE_BYTES))
 
 
+def _entries(c: FloodClient) -> list[dict[str, bytes]]:
+    """Returns a configuration that cannot be compressed. At full size, it is the largest."""
+    values = Random(c.number)
+    count = c.size.data_bytes // 2_000
+    return [{"name": b"%05d" % at, "value": values.randbytes(70)} for at in range(count)]
+
+
+def configuration(c: FloodClient) -> None:
+    assert c.rpc("Config/Apply", prefix=b"config/", entries=_entries(c)) != REJECTED
+
+
 def leases(c: FloodClient) -> None:
     for _ in range(c.size.values * 10):
         c.member.rpc(RPC_PATHS["Lease/LeaseGrant"], TTL=86_400)
@@ -183,6 +195,29 @@ def replay_previous_values(c: FloodClient) -> int:
 @flood("grpc Lease/LeaseTimeToLive", on=long_keys, share=0.24)
 def list_keys_of_lease(c: FloodClient) -> int:
     return c.rpc("Lease/LeaseTimeToLive", ID=LEASE, keys=True)
+
+
+@flood("grpc Config/Apply", quick=False)
+def apply_configurations(c: FloodClient) -> int:
+    return c.rpc("Config/Apply", prefix=b"apply/%d/" % c.number, entries=_entries(c))
+
+
+@flood("grpc Config/Apply", expected=SOME_REJECTED, quick=False)
+def apply_empty_entries(c: FloodClient) -> int:
+    call = c.channel.unary_stream(RPC_PATHS["Config/Apply"], None, len)
+    return total(call(bytes_field(2, b"") * 1_500_000, timeout=TIMEOUT_S))
+
+
+@flood("grpc Config/Export", "grpc Config/GetVersion", "grpc Config/Rollback", on=configuration)
+def read_configuration(c: FloodClient) -> int:
+    if c.number % 3 == 0:
+        return c.rpc("Config/Rollback", prefix=b"config/", options={"dry_run": True})
+    return c.rpc("Config/Export" if c.number % 3 == 1 else "Config/GetVersion", prefix=b"config/")
+
+
+@flood("ui GET /config/changes", on=configuration, quick=False)
+def browse_configuration(c: FloodClient) -> int:
+    return c.http(HTTP, "GET", "/api/v1/config/changes?prefix=config/&limit=1000")
 
 
 @flood("grpc Lease/LeaseLeases", on=leases, quick=False)

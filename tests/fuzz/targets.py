@@ -4,7 +4,8 @@
 - Peers: `peer_protocol`
 - Clients: `grpc_methods`, `client_port`, `http_fast_path`, `real_member`, and one module per
   other protocol
-- Operators: `configuration`, `kubeconfig`, `backups`, `command_line`, `mesh`, `mesh_translation`
+- Operators: `configuration`, `kubeconfig`, `backups`, `command_line`, `config_files`, `mesh`,
+  `mesh_translation`
 - Server responses to the client: `client_side`
 - Health check responses: `health_responses`
 - Token issuers: `issuer_responses`
@@ -29,6 +30,7 @@ from tests.fuzz.core import (
     znodes,
 )
 from tests.fuzz.extensions import (
+    config_files,
     consul_api,
     consul_snapshots,
     eureka_records,
@@ -70,6 +72,7 @@ TARGETS: tuple[Target, ...] = (
     *trace_headers.TARGETS,
     *zookeeper_requests.TARGETS,
     *configuration.TARGETS,
+    *config_files.TARGETS,
     *kubeconfig.TARGETS,
     *mesh.TARGETS,
     *mesh_translation.TARGETS,

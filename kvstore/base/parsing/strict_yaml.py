@@ -80,7 +80,7 @@ def parse_yaml(content: bytes, source: str) -> SourceNode | None:
 
     Raises DocumentError, with `source` as the file name.
     """
-    root = _compose(content, source, lambda text: yaml.compose(text, Loader=_Loader))
+    root = parse_with(content, source, lambda text: yaml.compose(text, Loader=_Loader))
     return None if root is None else SourceNode(root, source, "")
 
 
@@ -93,7 +93,7 @@ def parse_yaml_stream(content: bytes, source: str) -> list[SourceNode]:
             text = _without_tabs(text)
         return [root for root in yaml.compose_all(text, Loader=_Loader) if root]
 
-    roots = [SourceNode(root, source, "") for root in _compose(content, source, compose)]
+    roots = [SourceNode(root, source, "") for root in parse_with(content, source, compose)]
     return [node for node in roots if not node.is_empty]
 
 
@@ -109,7 +109,8 @@ def _without_tabs(text: str) -> str:
     return text.replace("\t", " ")
 
 
-def _compose[T](content: bytes, source: str, compose: Callable[[str], T]) -> T:
+def parse_with[T](content: bytes, source: str, compose: Callable[[str], T]) -> T:
+    """Passes a file's text to a YAML parser, and converts its errors to DocumentError."""
     text = ""
     try:
         text = decode(content)
@@ -122,6 +123,12 @@ def _compose[T](content: bytes, source: str, compose: Callable[[str], T]) -> T:
         near = "".join(text.split("\n")[max(number - 1, 0) : number + 1])
         hint = "; there is a no-break space (U+00A0) nearby" if "\xa0" in near else ""
         raise DocumentError(f"{source}:{number + 1}: invalid YAML: {error.problem}{hint}") from None
+    except yaml.reader.ReaderError as error:
+        line = text.partition(chr(error.character))[0].count("\n") + 1
+        raise DocumentError(
+            f"{source}:{line}: invalid YAML: remove the character U+{error.character:04X}, or "
+            "write it as an escape in double quotes"
+        ) from None
     except (yaml.YAMLError, RecursionError) as error:
         raise DocumentError(f"{source}: invalid YAML: {error}") from None
 

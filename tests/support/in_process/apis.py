@@ -16,6 +16,7 @@ from kvstore.api.registry import RegistryApi
 from kvstore.api.serve import ServeApi
 from kvstore.api.store import StoreApi
 from kvstore.base.network.origins import OriginPolicy
+from kvstore.extensions.config.service import ConfigService
 from kvstore.extensions.doctor.service import DiagnosticsService
 from kvstore.frontends.grpc.services import method_table
 from kvstore.frontends.grpc.services.method_table import GrpcApi
@@ -68,6 +69,7 @@ def build_api(node, registry=None, logins=None, vault=None, identity_config=None
     )
     mesh_services.add(api, node, registry, identity_config)
     api.context.serve.rpcs(DiagnosticsService(api.context, {}))
+    api.context.serve.rpcs(ConfigService(api.context, [b"/kvstore/"]))
     consul_services.add(api, node)
     zookeeper_services.add(api, node)
     return api

@@ -13,6 +13,7 @@ import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from copy import deepcopy
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -23,6 +24,7 @@ import aiohttp
 import pytest
 
 from kvstore.base.tasks import cancel_and_wait
+from kvstore.extensions.config.history import VERSIONS_ROOT
 from kvstore.extensions.consul.catalog.nodes import ConsulNode, NodeCheck, ttl_key
 from kvstore.extensions.consul.checks.definitions import CheckDefinition
 from kvstore.extensions.consul.model.prepared_queries import QUERIES
@@ -43,7 +45,7 @@ from kvstore.frontends.http.time_slicing import TimeSlice
 from kvstore.model.checks.spec import Check, TcpProbe
 from kvstore.model.instances import encode
 from kvstore.model.names import instance_key, namespace_key, node_key
-from kvstore.pb import mesh_pb2, rpc_pb2
+from kvstore.pb import config_pb2, mesh_pb2, rpc_pb2
 from kvstore.registry.selection import EVERYTHING
 from kvstore.registry.watch.feeds import ALL_NAMESPACES, Batch
 from kvstore.server import daemon
@@ -194,6 +196,7 @@ class Server:
         async with aiohttp.ClientSession() as session:
             for port, path in (
                 (self.http, "/api/v1/services"),
+                (self.http, "/api/v1/config/prefixes"),
                 (self.consul, "/v1/kv/?recurse"),
                 (self.eureka, "/eureka/apps"),
             ):
@@ -279,6 +282,7 @@ def bridge_nodes(bridge: Any, _server: Server) -> Any:
 
 CONTENTS: dict[str, Callable[[Any, Server], Any]] = {
     "catalog": catalog_content,
+    "config versions": lambda index, _: (deepcopy(index.histories), index.total_bytes),
     "consul keys": lambda index, _: (dict(index._pairs), index.under(b"/consul/"), index._size),
     "consul nodes": lambda keys, _: (dict(keys.nodes), dict(keys._leases)),
     "consul prepared queries": lambda queries, _: dict(queries._queries),
@@ -306,7 +310,7 @@ CONTENTS: dict[str, Callable[[Any, Server], Any]] = {
 that is what a client has learned from them."""
 
 LAZY = {"consul keys", "gateway plans", "mesh call policies", "ui services", "vacant services"}
-LAZY |= {"watch feed", "xds configuration", "xds endpoints"}
+LAZY |= {"config versions", "watch feed", "xds configuration", "xds endpoints"}
 WITHOUT_CONTENT = {"consul preload"}
 """It runs only without Consul's API, and only until the first change."""
 
@@ -346,6 +350,8 @@ class Writer:
         yield instance_key(instance.name), encode(instance)
         yield b"/kvstore/services/" + name.encode(), b"an invalid key"
         yield namespace_key(name), b"{}"
+        recorded = config_pb2.Version(number=1, size_bytes=10 * number + version)
+        yield VERSIONS_ROOT + f"{name}%2F/1".encode(), recorded.SerializeToString()
         yield b"/consul/kv/" + name.encode(), b"%d" % version
         yield node_key(name), json.dumps({"address": f"10.1.0.{version}"}).encode()
         yield ttl_key(name, "check"), b"%d" % (60 + version)

@@ -16,6 +16,7 @@ const TABS = [
   ["mesh", "Mesh"],
   ["gateway", "Gateway"],
   ["keys", "Keys"],
+  ["config", "Config"],
   ["usage", "Usage"],
   ["cluster", "Cluster"],
 ];
@@ -25,6 +26,7 @@ const LAZY_VIEWS = {
   mesh: () => import("./views/mesh.js"),
   gateway: () => import("./views/gateway.js"),
   keys: () => import("./views/keys.js"),
+  config: () => import("./views/config.js"),
   usage: () => import("./views/usage.js"),
   cluster: () => import("./views/cluster.js"),
 };

@@ -14,7 +14,7 @@ from tests.support.ui.site import site
 
 STATIC = Path(kvstore.__file__).parent / "extensions" / "ui" / "static"
 SCRIPTS = sorted(STATIC.rglob("*.js"))
-BYTES_MAX = 150_000
+BYTES_MAX = 160_000
 IMPORT = re.compile(r'^import (?:\{([^}]*)\} from )?"([^"]+)";', re.M)
 
 

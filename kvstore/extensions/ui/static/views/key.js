@@ -7,6 +7,7 @@ import { decode, keyLink } from "../names.js";
 import { fromBase64, hexOf, jsonOf, textOf, withLineEnds } from "../values.js";
 import { amend, amended, go, here } from "../where.js";
 import { bytes, number } from "../words.js";
+import { difference } from "./difference.js";
 import { loading, errorBox } from "./parts.js";
 
 const LIMIT = 200_000; // maximum characters displayed
@@ -257,24 +258,4 @@ function read(data) {
   const result = fromBase64(data.value);
   const text = textOf(result);
   return { ...data, bytes: result, text, json: text === null ? null : jsonOf(text) };
-}
-
-const CONTEXT = 2; // unchanged lines of context
-
-/** Renders a diff of the changed lines with surrounding context. */
-export function difference(before, after) {
-  const [old, next] = [before.split(/\r\n?|\n/), after.split(/\r\n?|\n/)];
-  let start = 0;
-  while (start < Math.min(old.length, next.length) && old[start] === next[start]) start += 1;
-  const rest = Math.min(old.length, next.length) - start;
-  let end = 0;
-  while (end < rest && old.at(-1 - end) === next.at(-1 - end)) end += 1;
-  const lines = (some, sign, name) =>
-    some.map((each) => h("span", { class: name }, `${sign} ${each}\n`));
-  return [
-    lines(old.slice(Math.max(0, start - CONTEXT), start), " ", "same"),
-    lines(old.slice(start, old.length - end), "−", "before"),
-    lines(next.slice(start, next.length - end), "+", "after"),
-    lines(old.slice(old.length - end, old.length - end + CONTEXT), " ", "same"),
-  ];
 }
