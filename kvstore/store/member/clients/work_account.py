@@ -41,9 +41,11 @@ _GROWTH_WORK: Final = 2
 """Replicating and storing a byte is as much work as reading this many."""
 BATCHED_WORK_BYTES: Final = 4 * REQUEST_WORK_BYTES
 """The work of a change of an instance, which every member also decodes and indexes."""
-MIN_WINDOW_BYTES: Final = 48 * REQUEST_WORK_BYTES
+MIN_WINDOW_BYTES: Final = 36 * REQUEST_WORK_BYTES
 _WINDOW_BYTES_PER_S: Final = 40_000 * REQUEST_WORK_BYTES
-"""Where a commit takes long, the window holds what a fast member serves in that time."""
+_BUSY_COMMIT_S: Final = 0.0025
+"""A commit that takes longer than this waits for disks or the network. The window grows by what
+fast members can serve during that wait, because those requests delay nobody."""
 _HEAVY_ONLY_FACTOR: Final = 16
 _NO_LIMIT: Final = 1 << 60
 ACTIVE_S: Final = 1.5
@@ -293,7 +295,8 @@ class WorkAccount:
     @property
     def window_bytes(self) -> int:
         """The work that heavy clients may have in flight together, beside a light one."""
-        return max(int(self.commit_time.seconds * _WINDOW_BYTES_PER_S), MIN_WINDOW_BYTES)
+        idle_s = max(self.commit_time.seconds - _BUSY_COMMIT_S, 0.0)
+        return MIN_WINDOW_BYTES + int(idle_s * _WINDOW_BYTES_PER_S)
 
     def client(self, name: str) -> ClientWork:
         """Returns the lanes of a client that has sent a request."""

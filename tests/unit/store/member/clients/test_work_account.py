@@ -114,7 +114,7 @@ async def test_window_covers_slow_commits_but_a_flood_does_not_widen_it():
     clients = Clients()
     clients.send("light")
     await clients.complete(after_s=0.05)
-    assert clients.account.window_bytes == 2_000 * REQUEST_WORK_BYTES
+    assert round(clients.account.window_bytes / REQUEST_WORK_BYTES) == WINDOW + 1_900
     clients.send("light")
     await clients.complete(after_s=0.001)
     for _ in range(50):
