@@ -15,13 +15,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0c\x63onsul.proto\x12\x11kvstore.consul.v1\"<\n\x10ImportAclRequest\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0e\n\x06record\x18\x03 \x01(\t\"8\n\x11ImportAclResponse\x12\x0f\n\x07records\x18\x01 \x03(\t\x12\x12\n\ndatacenter\x18\x02 \x01(\t2`\n\x06\x43onsul\x12V\n\tImportAcl\x12#.kvstore.consul.v1.ImportAclRequest\x1a$.kvstore.consul.v1.ImportAclResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0c\x63onsul.proto\x12\x11kvstore.consul.v1\"<\n\x10ImportAclRequest\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0e\n\x06record\x18\x03 \x01(\t\"8\n\x11ImportAclResponse\x12\x0f\n\x07records\x18\x01 \x03(\t\x12\x12\n\ndatacenter\x18\x02 \x01(\t2`\n\x06\x43onsul\x12V\n\tImportAcl\x12#.kvstore.consul.v1.ImportAclRequest\x1a$.kvstore.consul.v1.ImportAclResponseB>\n\x11kvstore.consul.v1B\x0b\x43onsulProtoP\x01Z\x1akvstore/consul/v1;consulv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'consul_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\021kvstore.consul.v1B\013ConsulProtoP\001Z\032kvstore/consul/v1;consulv1'
   _globals['_IMPORTACLREQUEST']._serialized_start=35
   _globals['_IMPORTACLREQUEST']._serialized_end=95
   _globals['_IMPORTACLRESPONSE']._serialized_start=97

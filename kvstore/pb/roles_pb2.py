@@ -15,13 +15,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0broles.proto\x12\x0fkvstore.auth.v1\"J\n\x15GrantNamespaceRequest\x12\x0c\n\x04role\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x10\n\x08writable\x18\x03 \x01(\x08\"B\n\x16GrantNamespaceResponse\x12\x14\n\x0crole_created\x18\x01 \x01(\x08\x12\x12\n\nkey_prefix\x18\x02 \x01(\x0c\"9\n\x16RevokeNamespaceRequest\x12\x0c\n\x04role\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\"\x19\n\x17RevokeNamespaceResponse2\xd0\x01\n\x05Roles\x12\x61\n\x0eGrantNamespace\x12&.kvstore.auth.v1.GrantNamespaceRequest\x1a\'.kvstore.auth.v1.GrantNamespaceResponse\x12\x64\n\x0fRevokeNamespace\x12\'.kvstore.auth.v1.RevokeNamespaceRequest\x1a(.kvstore.auth.v1.RevokeNamespaceResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0broles.proto\x12\x0fkvstore.auth.v1\"J\n\x15GrantNamespaceRequest\x12\x0c\n\x04role\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\x10\n\x08writable\x18\x03 \x01(\x08\"B\n\x16GrantNamespaceResponse\x12\x14\n\x0crole_created\x18\x01 \x01(\x08\x12\x12\n\nkey_prefix\x18\x02 \x01(\x0c\"9\n\x16RevokeNamespaceRequest\x12\x0c\n\x04role\x18\x01 \x01(\t\x12\x11\n\tnamespace\x18\x02 \x01(\t\"\x19\n\x17RevokeNamespaceResponse2\xd0\x01\n\x05Roles\x12\x61\n\x0eGrantNamespace\x12&.kvstore.auth.v1.GrantNamespaceRequest\x1a\'.kvstore.auth.v1.GrantNamespaceResponse\x12\x64\n\x0fRevokeNamespace\x12\'.kvstore.auth.v1.RevokeNamespaceRequest\x1a(.kvstore.auth.v1.RevokeNamespaceResponseB7\n\x0fkvstore.auth.v1B\nRolesProtoP\x01Z\x16kvstore/auth/v1;authv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'roles_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\017kvstore.auth.v1B\nRolesProtoP\001Z\026kvstore/auth/v1;authv1'
   _globals['_GRANTNAMESPACEREQUEST']._serialized_start=32
   _globals['_GRANTNAMESPACEREQUEST']._serialized_end=106
   _globals['_GRANTNAMESPACERESPONSE']._serialized_start=108

@@ -15,13 +15,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\rsecrets.proto\x12\x12kvstore.secrets.v1\".\n\x10PutSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\x0c\"\x13\n\x11PutSecretResponse\" \n\x10GetSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"!\n\x11GetSecretResponse\x12\x0c\n\x04text\x18\x01 \x01(\x0c\"$\n\x12ListSecretsRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\"#\n\x06Secret\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\"V\n\x13ListSecretsResponse\x12+\n\x07secrets\x18\x01 \x03(\x0b\x32\x1a.kvstore.secrets.v1.Secret\x12\x12\n\nnewest_key\x18\x02 \x01(\t\"\x0f\n\rResealRequest\"6\n\x0eResealResponse\x12\x10\n\x08resealed\x18\x01 \x01(\x03\x12\x12\n\nnewest_key\x18\x02 \x01(\t2\xdb\x02\n\x07Secrets\x12R\n\x03Put\x12$.kvstore.secrets.v1.PutSecretRequest\x1a%.kvstore.secrets.v1.PutSecretResponse\x12R\n\x03Get\x12$.kvstore.secrets.v1.GetSecretRequest\x1a%.kvstore.secrets.v1.GetSecretResponse\x12W\n\x04List\x12&.kvstore.secrets.v1.ListSecretsRequest\x1a\'.kvstore.secrets.v1.ListSecretsResponse\x12O\n\x06Reseal\x12!.kvstore.secrets.v1.ResealRequest\x1a\".kvstore.secrets.v1.ResealResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\rsecrets.proto\x12\x12kvstore.secrets.v1\".\n\x10PutSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04text\x18\x02 \x01(\x0c\"\x13\n\x11PutSecretResponse\" \n\x10GetSecretRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"!\n\x11GetSecretResponse\x12\x0c\n\x04text\x18\x01 \x01(\x0c\"$\n\x12ListSecretsRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\"#\n\x06Secret\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\t\"V\n\x13ListSecretsResponse\x12+\n\x07secrets\x18\x01 \x03(\x0b\x32\x1a.kvstore.secrets.v1.Secret\x12\x12\n\nnewest_key\x18\x02 \x01(\t\"\x0f\n\rResealRequest\"6\n\x0eResealResponse\x12\x10\n\x08resealed\x18\x01 \x01(\x03\x12\x12\n\nnewest_key\x18\x02 \x01(\t2\xdb\x02\n\x07Secrets\x12R\n\x03Put\x12$.kvstore.secrets.v1.PutSecretRequest\x1a%.kvstore.secrets.v1.PutSecretResponse\x12R\n\x03Get\x12$.kvstore.secrets.v1.GetSecretRequest\x1a%.kvstore.secrets.v1.GetSecretResponse\x12W\n\x04List\x12&.kvstore.secrets.v1.ListSecretsRequest\x1a\'.kvstore.secrets.v1.ListSecretsResponse\x12O\n\x06Reseal\x12!.kvstore.secrets.v1.ResealRequest\x1a\".kvstore.secrets.v1.ResealResponseBB\n\x12kvstore.secrets.v1B\x0cSecretsProtoP\x01Z\x1ckvstore/secrets/v1;secretsv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'secrets_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\022kvstore.secrets.v1B\014SecretsProtoP\001Z\034kvstore/secrets/v1;secretsv1'
   _globals['_PUTSECRETREQUEST']._serialized_start=37
   _globals['_PUTSECRETREQUEST']._serialized_end=83
   _globals['_PUTSECRETRESPONSE']._serialized_start=85

@@ -15,13 +15,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0ctokens.proto\x12\x0fkvstore.auth.v1\"7\n\x05Token\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x12\n\nexpires_ms\x18\x03 \x01(\x03\"?\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\r\n\x05ttl_s\x18\x03 \x01(\x03\"9\n\x13\x43reateTokenResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x12\n\nexpires_ms\x18\x02 \x01(\x03\"3\n\x12RotateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07grace_s\x18\x02 \x01(\x03\"G\n\x13RotateTokenResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x12\n\nexpires_ms\x18\x02 \x01(\x03\x12\x0c\n\x04name\x18\x03 \x01(\t\"\"\n\x12RevokeTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x15\n\x13RevokeTokenResponse\"\x13\n\x11ListTokensRequest\"<\n\x12ListTokensResponse\x12&\n\x06tokens\x18\x01 \x03(\x0b\x32\x16.kvstore.auth.v1.Token2\xd8\x02\n\x06Tokens\x12S\n\x06\x43reate\x12#.kvstore.auth.v1.CreateTokenRequest\x1a$.kvstore.auth.v1.CreateTokenResponse\x12S\n\x06Revoke\x12#.kvstore.auth.v1.RevokeTokenRequest\x1a$.kvstore.auth.v1.RevokeTokenResponse\x12S\n\x06Rotate\x12#.kvstore.auth.v1.RotateTokenRequest\x1a$.kvstore.auth.v1.RotateTokenResponse\x12O\n\x04List\x12\".kvstore.auth.v1.ListTokensRequest\x1a#.kvstore.auth.v1.ListTokensResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x0ctokens.proto\x12\x0fkvstore.auth.v1\"7\n\x05Token\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x12\n\nexpires_ms\x18\x03 \x01(\x03\"?\n\x12\x43reateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\r\n\x05ttl_s\x18\x03 \x01(\x03\"9\n\x13\x43reateTokenResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x12\n\nexpires_ms\x18\x02 \x01(\x03\"3\n\x12RotateTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07grace_s\x18\x02 \x01(\x03\"G\n\x13RotateTokenResponse\x12\x0e\n\x06secret\x18\x01 \x01(\t\x12\x12\n\nexpires_ms\x18\x02 \x01(\x03\x12\x0c\n\x04name\x18\x03 \x01(\t\"\"\n\x12RevokeTokenRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x15\n\x13RevokeTokenResponse\"\x13\n\x11ListTokensRequest\"<\n\x12ListTokensResponse\x12&\n\x06tokens\x18\x01 \x03(\x0b\x32\x16.kvstore.auth.v1.Token2\xd8\x02\n\x06Tokens\x12S\n\x06\x43reate\x12#.kvstore.auth.v1.CreateTokenRequest\x1a$.kvstore.auth.v1.CreateTokenResponse\x12S\n\x06Revoke\x12#.kvstore.auth.v1.RevokeTokenRequest\x1a$.kvstore.auth.v1.RevokeTokenResponse\x12S\n\x06Rotate\x12#.kvstore.auth.v1.RotateTokenRequest\x1a$.kvstore.auth.v1.RotateTokenResponse\x12O\n\x04List\x12\".kvstore.auth.v1.ListTokensRequest\x1a#.kvstore.auth.v1.ListTokensResponseB8\n\x0fkvstore.auth.v1B\x0bTokensProtoP\x01Z\x16kvstore/auth/v1;authv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tokens_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\017kvstore.auth.v1B\013TokensProtoP\001Z\026kvstore/auth/v1;authv1'
   _globals['_TOKEN']._serialized_start=33
   _globals['_TOKEN']._serialized_end=88
   _globals['_CREATETOKENREQUEST']._serialized_start=90

@@ -15,13 +15,14 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x11xds_outline.proto\x12\x0fkvstore.mesh.v1\"U\n\x11XdsRequestOutline\x12\x11\n\tsubscribe\x18\x03 \x03(\x0c\x12\x13\n\x0bunsubscribe\x18\x04 \x03(\x0c\x12\x18\n\x10initial_versions\x18\x05 \x03(\x0c\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x11xds_outline.proto\x12\x0fkvstore.mesh.v1\"U\n\x11XdsRequestOutline\x12\x11\n\tsubscribe\x18\x03 \x03(\x0c\x12\x13\n\x0bunsubscribe\x18\x04 \x03(\x0c\x12\x18\n\x10initial_versions\x18\x05 \x03(\x0c\x42<\n\x0fkvstore.mesh.v1B\x0fXdsOutlineProtoP\x01Z\x16kvstore/mesh/v1;meshv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'xds_outline_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'\n\017kvstore.mesh.v1B\017XdsOutlineProtoP\001Z\026kvstore/mesh/v1;meshv1'
   _globals['_XDSREQUESTOUTLINE']._serialized_start=38
   _globals['_XDSREQUESTOUTLINE']._serialized_end=123
 # @@protoc_insertion_point(module_scope)
