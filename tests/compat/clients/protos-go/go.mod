@@ -1,0 +1,15 @@
+module protos
+
+go 1.27
+
+tool (
+	google.golang.org/grpc/cmd/protoc-gen-go-grpc
+	google.golang.org/protobuf/cmd/protoc-gen-go
+)
+
+require (
+	go.etcd.io/etcd/client/v3 v3.7.5
+	google.golang.org/grpc v1.86.0
+	google.golang.org/grpc/cmd/protoc-gen-go-grpc v1.6.2
+	google.golang.org/protobuf v1.36.12
+)

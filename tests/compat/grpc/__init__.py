@@ -1,0 +1,1 @@
+"""Tests of the protos and the example gRPC clients in other languages."""
