@@ -66,6 +66,7 @@ FOREIGN_NAMES = {
     *("application.properties", "spring.application.name", "spring.cloud.zookeeper.discovery.root"),
     *("zookeeper.connect", "zookeeper.hosts"),
     *("asgi.py", "conftest.py", "wsgi.py"),
+    *("io.etcd.jetcd.api", "kvstore.registry.v1"),  # Java packages
 }
 REMOVED_NAMES = {
     *("--at-least", "--doors", "--healthy-or-else-all", "--only-labelled", "--without-cluster"),
@@ -96,6 +97,8 @@ FOREIGN_CLASSES = {
 FOREIGN_FLAGS = {
     *("--force-reinstall", "--no-deps"),  # pip
     *("--reset-then-reuse-values", "--reuse-values"),  # Helm
+    "--go-grpc",  # protoc's --go-grpc_out
+    "--enable-native-access",  # Java
     "--workload",
     "--acls",
     *("--cascade", "--create-namespace", "--from-env-file"),

@@ -56,6 +56,8 @@ CONFIGURATIONS = {
     "sidecars.yml": "unit/test_compose.py",
 }
 """The examples that configure other software, each with its test."""
+GRPC_CLIENTS = EXAMPLES / "grpc"
+"""Building these takes too long for CI, so tests/compat/grpc/test_examples.py runs them."""
 OUTPUTS = {
     "client_side_discovery.py": (
         r"((web|greeter)-[123]: \d+(, |\n)){6}"
@@ -152,6 +154,7 @@ def test_no_example_is_left_untested() -> None:
         name_of(each)
         for each in files
         if each not in (*SCRIPTS, *APPLICATIONS)
+        and not each.is_relative_to(GRPC_CLIENTS)
         and not any(each.is_relative_to(demo.parent) for demo in DEMOS)
     }
     assert others == CONFIGURATIONS.keys()
