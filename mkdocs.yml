@@ -93,6 +93,7 @@ nav:
           - how-to/python-service-discovery.md
           - how-to/python-web-applications.md
           - how-to/python-testing.md
+          - how-to/grpc-clients.md
           - how-to/docker.md
           - how-to/kubernetes.md
           - how-to/config-templates.md
