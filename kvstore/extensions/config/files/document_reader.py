@@ -54,7 +54,8 @@ def compose_yaml(text: str) -> Node | None:
         if isinstance(event, yaml.CollectionEndEvent):
             depth -= 1
         elif isinstance(event, yaml.CollectionStartEvent) and (depth := depth + 1) > NESTING_MAX:
-            raise yaml.MarkedYAMLError(problem=_TOO_DEEP, problem_mark=event.start_mark)
+            assert event.start_mark is not None
+            raise DocumentError(f"line {event.start_mark.line + 1}: {_TOO_DEEP}")
     roots = yaml.compose_all(text, Loader=yaml.CBaseLoader)
     documents: list[Node] = [each for each in roots if each.value != ""]
     if len(documents) > 1:
