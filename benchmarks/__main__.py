@@ -27,6 +27,7 @@ TOOLS = {
     "operations": Tool("operations.main", "backups, compaction and catching up, beside etcd"),
     "comparison": Tool("comparison.main", "runs discovery, etcd-tool, scenarios and expiry"),
     "teams": Tool("teams.main", "one team's latency while another floods, beside etcd"),
+    "config": Tool("config", "the commands of `kvstore config`, beside `consul kv import`"),
     "million": Tool("million", "memory, startup and heavy requests with a million keys"),
     "learners": Tool("learners", "the leader's CPU time per put with many learners"),
     "audit": Tool("audit", "the CPU time that the audit log adds to a put"),
