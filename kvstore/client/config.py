@@ -151,8 +151,8 @@ def rollback(
 
     Args:
         prefix: The prefix of the keys.
-        version: The number of the version, by default the one before the latest. 0 is the state
-            before version 1.
+        version: The number of the version, where 0 is the state before version 1. By default,
+            only the changes of the latest version are undone.
         dry_run: Only return what would change.
         if_unchanged: The `fingerprint` of a dry run, as for `apply`.
         message: The reason for the rollback.

@@ -44,7 +44,6 @@ __all__ = (
     "ServiceName",
     "ValidationError",
     "address_key",
-    "as_directory",
     "check_instance_id",
     "check_label",
     "check_service",
@@ -153,11 +152,6 @@ def new_instance_name(namespace: str, service: str, id_: str) -> InstanceName:
     """Like `InstanceName(...)`, whose constructor is interpreted even in the compiled build."""
     name: InstanceName = _new_tuple(InstanceName, (namespace, service, id_))
     return name
-
-
-def as_directory(prefix: bytes) -> bytes:
-    """Returns a user's prefix with a final slash, so that /shop does not include /shopping."""
-    return prefix if prefix.endswith(b"/") else prefix + b"/"
 
 
 def instance_key(name: InstanceName) -> bytes:

@@ -108,8 +108,8 @@ def large_leader(c: FloodClient) -> None:
 def _entries(c: FloodClient) -> list[dict[str, bytes]]:
     """Returns a configuration that cannot be compressed. At full size, it is the largest."""
     values = Random(c.number)
-    count = c.size.data_bytes // 2_000
-    return [{"name": b"%05d" % at, "value": values.randbytes(70)} for at in range(count)]
+    count = c.size.data_bytes // 5_000
+    return [{"name": b"%05d" % at, "value": values.randbytes(200)} for at in range(count)]
 
 
 def configuration(c: FloodClient) -> None:

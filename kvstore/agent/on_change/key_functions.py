@@ -11,9 +11,9 @@ from typing import Any, Final
 
 from jinja2 import Undefined
 
-from kvstore.agent.on_change.key_names import is_directory_marker, quoted
+from kvstore.agent.on_change.key_names import is_directory_marker
 from kvstore.agent.on_change.key_snapshot import BadKeyError, KeySnapshot
-from kvstore.model.names import as_directory
+from kvstore.model.user_keys import as_directory, quoted
 
 _REQUIRED: Final = object()
 

@@ -11,13 +11,14 @@ from contextlib import contextmanager, suppress
 from itertools import batched
 from typing import Any, Final
 
-from kvstore.agent.on_change.key_names import directories_of, is_secret, quoted
+from kvstore.agent.on_change.key_names import is_secret
 from kvstore.client import operations
 from kvstore.client.call import Unary, as_is
 from kvstore.client.errors import InvalidRequestError, PermissionDeniedError
 from kvstore.client.keys import prefix_end
 from kvstore.client.limits import SCAN_PAGE
 from kvstore.client.txn import Get, Txn
+from kvstore.model.user_keys import directories_of, quoted
 
 BATCH_KEYS: Final = 100
 """Keys per transaction when reading ahead. By default, members accept 128 operations."""
@@ -43,6 +44,8 @@ class KeySnapshot:
         """The revision of all reads, or 0 before the first."""
         self.keys: set[bytes] = set()
         """The single keys that were read, including missing ones."""
+        self.leased: set[bytes] = set()
+        """The listed keys that have a lease."""
 
     @property
     def prefixes(self) -> Collection[bytes]:
@@ -67,9 +70,9 @@ class KeySnapshot:
         _check_visible(prefix)
         if prefix not in self._listings:
             with _naming_denials(f"prefix {quoted(prefix)}"):
-                self._listings[prefix] = {
-                    kv.key[len(prefix) :]: kv.value for kv in self._scan(prefix)
-                }
+                found = list(self._scan(prefix))
+            self._listings[prefix] = {kv.key[len(prefix) :]: kv.value for kv in found}
+            self.leased.update(kv.key for kv in found if kv.lease)
         return self._listings[prefix]
 
     def _read_ahead(self) -> None:

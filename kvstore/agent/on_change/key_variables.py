@@ -11,17 +11,24 @@ import re
 from fnmatch import fnmatchcase
 
 from kvstore.agent.on_change.instance_data import VARIABLE_BYTES_MAX, VARIABLES_BYTES_MAX
-from kvstore.agent.on_change.key_names import is_directory_marker, quoted
+from kvstore.agent.on_change.key_names import is_directory_marker
 from kvstore.agent.on_change.key_snapshot import BadKeyError, KeySnapshot
 from kvstore.agent.on_change.protected_variables import is_protected
 from kvstore.agent.on_change.settings import EnvironmentSettings
+from kvstore.model.user_keys import quoted
 
 
 def key_variables(snapshot: KeySnapshot, settings: EnvironmentSettings) -> dict[str, str]:
     """Returns the variables. A later prefix overrides an earlier one. Raises BadKeyError."""
     sources: dict[str, tuple[bytes, bytes]] = {}
     for prefix in settings.prefixes:
-        sources |= _sources(prefix, snapshot.listing(prefix), settings)
+        # A program that takes a lock under its prefix would otherwise restart itself.
+        listing = {
+            name: value
+            for name, value in snapshot.listing(prefix).items()
+            if prefix + name not in snapshot.leased
+        }
+        sources |= _sources(prefix, listing, settings)
     if settings.prefixes and not sources:
         raise BadKeyError(
             f"no keys for the environment under {', '.join(map(quoted, settings.prefixes))}; "

@@ -12,13 +12,14 @@ from collections.abc import Callable, Collection, Sequence
 from itertools import pairwise, takewhile
 from typing import Final
 
-from kvstore.agent.on_change.key_names import directories_of, is_secret, quoted
+from kvstore.agent.on_change.key_names import is_secret
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.client.aio.connection import AsyncConnection
 from kvstore.client.aio.watch import AsyncWatch
 from kvstore.client.errors import CompactedError, KvError, PermissionDeniedError
 from kvstore.client.keys import prefix_end
 from kvstore.client.requests import watch_request
+from kvstore.model.user_keys import directories_of, quoted
 
 WATCHES_MAX: Final = 16
 """Beyond this number, neighboring keys share a watch, if the user may read what lies between."""

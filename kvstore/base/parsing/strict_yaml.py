@@ -122,6 +122,8 @@ def parse_with[T](content: bytes, source: str, compose: Callable[[str], T]) -> T
         # A no-break space is hard to spot, because it looks like an ordinary space.
         near = "".join(text.split("\n")[max(number - 1, 0) : number + 1])
         hint = "; there is a no-break space (U+00A0) nearby" if "\xa0" in near else ""
+        if "\t" in near and not hint:
+            hint = "; there is a tab nearby, and YAML is indented with spaces"
         raise DocumentError(f"{source}:{number + 1}: invalid YAML: {error.problem}{hint}") from None
     except yaml.reader.ReaderError as error:
         line = text.partition(chr(error.character))[0].count("\n") + 1

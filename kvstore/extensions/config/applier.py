@@ -1,8 +1,8 @@
 """Commits an apply or a rollback, together with its version, as one transaction.
 
-The transaction is conditional on every key that the request mentions, including those that already
-have the right value. Otherwise two requests could each rely on a key that the other changes, and
-leave a mixture of their files. If a condition fails, the request is planned again.
+The transaction is conditional on the keys that it changes, and on the histories of all prefixes
+that overlap with its own. Two requests therefore never leave a mixture of their files. If a
+condition fails, the request is planned again.
 
 The member proposes the transaction itself, because its client may not write the history. It checks
 the client's permissions just before, and the quotas of keys apply as for the client.
@@ -20,8 +20,9 @@ from kvstore.extensions.config import limits
 from kvstore.extensions.config.history import History
 from kvstore.extensions.config.plan import Plan, Values, add_changes, make_plan
 from kvstore.extensions.config.retention import VersionIndex, versions_to_delete
-from kvstore.extensions.config.scope import Contents, Scope, invalid, quoted
+from kvstore.extensions.config.scope import Contents, Scope, invalid
 from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.user_keys import quoted
 from kvstore.pb import config_pb2 as pb
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
 from kvstore.store.statemachine.auth.principal import MEMBER_FOR_CLIENT, Principal
@@ -65,13 +66,17 @@ class Applier:
         return await self._run(wanted)
 
     async def rollback(self, number: int | None) -> pb.Result:
-        """Returns the applied keys to a version."""
+        """Returns the applied keys to a version, or else undoes the changes of the latest one."""
+        history = self._history
 
         async def wanted(contents: Contents, versions: Sequence[pb.Version]) -> tuple[Values, str]:
-            target, values = await self._history.values_to_restore(
-                versions, number, contents.revision
-            )
-            return values, f"Roll back to version {target}"
+            if number is not None:
+                values = await history.values_of_version(versions, number, contents.revision)
+                return values, f"Roll back to version {number}"
+            if not versions:
+                raise history.not_found(versions, 0)
+            latest = versions[-1].number
+            return await history.undo(latest, contents.revision), f"Undo version {latest}"
 
         return await self._run(wanted)
 
@@ -146,8 +151,9 @@ class Applier:
     ) -> TxnRequest:
         """Returns the transaction of a plan. Raises EtcdError if the store has no room for it."""
         txn, prefix, contents = TxnRequest(), self._scope.prefix, plan.contents
-        relied_on = plan.wanted.keys() | (contents.values if self._options.if_unchanged else ())
-        async for name in time_sliced(sorted(relied_on - contents.leased)):
+        self._history.require_no_version_since(txn, contents.revision)
+        relied_on = plan.changed.keys() | (contents.values if self._options.if_unchanged else ())
+        async for name in time_sliced(sorted(relied_on)):
             mod_revision = contents.mod_revisions.get(name, 0)
             txn.compare.add(key=prefix + name, target=Compare.MOD, mod_revision=mod_revision)
 
@@ -161,8 +167,7 @@ class Applier:
                 cost_bytes += _KEY_OVERHEAD_BYTES + len(prefix) + len(name) + len(value)
 
         await self._record(txn, plan, earlier, version)
-        # Like any deletion, one that only deletes keys works in a full store.
-        self._store.check_quota(cost_bytes and cost_bytes + version.size_bytes)
+        self._store.check_quota(cost_bytes + version.size_bytes)
         return txn
 
     async def _record(
@@ -177,7 +182,7 @@ class Applier:
             if value is not None and (name in plan.wanted or name in applied)
         }
         undo = {name: stored.get(name) for name in plan.changed}
-        await self._history.append(txn, version, values, undo, revision)
+        await self._history.append(txn, version, values, undo)
         obsolete = await versions_to_delete(
             self._index, self._scope.prefix, [*earlier, version], self._store.records_limit_bytes
         )

@@ -13,7 +13,7 @@ from kvstore.base.audit_events import (
     Fields,
     service_rules,
 )
-from kvstore.model.names import as_directory
+from kvstore.model.user_keys import as_directory
 
 
 def _prefix(request: Any, _response: Any) -> Fields:

@@ -26,7 +26,7 @@ from kvstore.client.call import Unary
 from kvstore.extensions.config import output
 from kvstore.extensions.config.files import directory, formats
 from kvstore.extensions.config.limits import FILE_BYTES_MAX
-from kvstore.model.names import as_directory
+from kvstore.model.user_keys import as_directory
 
 _DIFFERENT: Final = 1
 _TROUBLE: Final = 2
@@ -179,7 +179,7 @@ def apply(
 @_change_options
 @click.pass_obj
 def rollback(session: Session, /, prefix: str, version: int | None, **options: Any) -> None:
-    """Return the keys under PREFIX to VERSION, by default the one before the latest.
+    """Undo the latest version of PREFIX, or return its keys to VERSION.
 
     The rollback is a new version, so a second one undoes it. Keys that no apply has mentioned stay
     as they are.

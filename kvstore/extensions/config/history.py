@@ -24,7 +24,8 @@ import msgpack
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.config.limits import HISTORY_ROOT, VERSION_BYTES_MIN
 from kvstore.extensions.config.plan import Values
-from kvstore.extensions.config.scope import end_of, quoted
+from kvstore.extensions.config.scope import end_of
+from kvstore.model.user_keys import directories_of, quoted
 from kvstore.pb import config_pb2 as pb
 from kvstore.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
@@ -58,9 +59,8 @@ class History:
     def __init__(self, store: StoreApi, prefix: bytes) -> None:
         self._store = store
         self._prefix = prefix
-        folder = quote(prefix, safe="").encode() + b"/"
-        self._versions = VERSIONS_ROOT + folder
-        self._data = _DATA_ROOT + folder
+        self._versions = VERSIONS_ROOT + _folder(prefix)
+        self._data = _DATA_ROOT + _folder(prefix)
 
     # ---- reading ---------------------------------------------------------------------------
 
@@ -95,24 +95,22 @@ class History:
             ) from None
         return mapping
 
-    async def values_to_restore(
-        self, versions: Sequence[pb.Version], number: int | None, revision: int
-    ) -> tuple[int, Values]:
-        """Returns the target of a rollback, by default the version before the latest, and its keys.
+    async def values_of_version(
+        self, versions: Sequence[pb.Version], number: int, revision: int
+    ) -> Values:
+        """Returns the keys that a rollback to a version wants.
 
-        A key that only later versions have applied gets the value from before the first of them.
+        A key that only later versions have changed gets the value from before the first of them.
         That is all that is known of the version just before the oldest.
         """
-        if number is None:
-            number = versions[-1].number - 1 if versions else 0
         if not versions or not versions[0].number - 1 <= number <= versions[-1].number:
             raise self.not_found(versions, number)
         wanted: dict[bytes, bytes | None] = {}
-        for version in reversed(versions):
-            read = self.undo if version.number > number else self.values
-            if version.number >= number:
-                wanted.update(await read(version.number, revision))
-        return number, wanted
+        for later in range(versions[-1].number, number, -1):
+            wanted.update(await self.undo(later, revision))
+        if number >= versions[0].number:
+            wanted.update(await self.values(number, revision))
+        return wanted
 
     def not_found(self, versions: Sequence[pb.Version], number: int) -> EtcdError:
         """Returns the error for a version that is not among the retained ones."""
@@ -127,18 +125,23 @@ class History:
 
     # ---- writing ---------------------------------------------------------------------------
 
+    def require_no_version_since(self, txn: TxnRequest, revision: int) -> None:
+        """Makes `txn` fail if this prefix, a wider or a narrower one has got a later version."""
+        wider = directories_of(self._prefix[:-1])
+        # Without its final slash, the folder of this prefix starts those of all narrower ones.
+        for start in (*(VERSIONS_ROOT + _folder(each) for each in wider), self._versions[:-1]):
+            txn.compare.add(
+                key=start,
+                range_end=end_of(start),
+                target=Compare.MOD,
+                result=Compare.LESS,
+                mod_revision=revision + 1,
+            )
+
     async def append(
-        self, txn: TxnRequest, version: pb.Version, values: Values, undo: Values, revision: int
+        self, txn: TxnRequest, version: pb.Version, values: Values, undo: Values
     ) -> None:
-        """Makes `txn` store a version, unless another has been stored since `revision`. Sets the
-        version's size."""
-        txn.compare.add(
-            key=self._versions,
-            range_end=end_of(self._versions),
-            target=Compare.MOD,
-            result=Compare.LESS,
-            mod_revision=revision + 1,
-        )
+        """Makes `txn` store a version, and sets the version's size."""
         number = _padded(version.number)
         part_bytes = min(_PART_BYTES, self._store.max_request_bytes)
         puts = []
@@ -160,6 +163,10 @@ class History:
         for folder in (self._versions, self._data):
             end = end_of(folder) if up_to is None else folder + _padded(up_to + 1)
             txn.success.add(request_delete_range=DeleteRangeRequest(key=folder, range_end=end))
+
+
+def _folder(prefix: bytes) -> bytes:
+    return quote(prefix, safe="").encode() + b"/"
 
 
 def _padded(number: int) -> bytes:

@@ -7,7 +7,9 @@ from typing import Final
 HISTORY_ROOT: Final = b"/kvstore/config/"
 """The prefix of all stored versions."""
 
-KEYS_MAX: Final = 50_000
+KEYS_MAX: Final = 20_000
+"""The keys of a prefix, and those that one request changes. All other writes wait while a member
+applies them."""
 SIZE_FACTOR: Final = 3
 """The keys and values of a prefix may take this multiple of --max-request-bytes."""
 PREFIX_BYTES_MAX: Final = 1_024

@@ -9,8 +9,10 @@ from typing import Final, NamedTuple
 import msgpack
 
 from kvstore.errors import Code, EtcdError
-from kvstore.extensions.config.scope import Contents, Scope, quoted
+from kvstore.extensions.config.limits import KEYS_MAX
+from kvstore.extensions.config.scope import Contents, Scope, invalid
 from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.user_keys import quoted
 from kvstore.pb import config_pb2 as pb
 
 type Values = Mapping[bytes, bytes | None]
@@ -49,9 +51,14 @@ async def make_plan(scope: Scope, contents: Contents, wanted: Values) -> Plan:
             raise EtcdError(
                 Code.FAILED_PRECONDITION,
                 f"kvstore: cannot write {quoted(scope.prefix + name)}: the key has a lease, so it "
-                "belongs to a running client or a lock; leave it out, or delete it first",
+                "belongs to a running client or a lock; wait until it is gone, or delete it",
             )
         changed[name] = value
+    if len(changed) > KEYS_MAX:
+        raise invalid(
+            f"the request changes too many keys: {len(changed)} (limit {KEYS_MAX}); delete the old "
+            "keys in a separate step"
+        )
     result = {name: value for name, value in (stored | changed).items() if value is not None}
     size_bytes = sum(map(len, (*result, *result.values(), *contents.leased)))
     scope.check_size(len(result) + len(contents.leased), size_bytes)

@@ -102,14 +102,13 @@ async def _fair_deletions(
     excess_bytes = used.total() - limit_bytes
     candidates: dict[str, Iterator[tuple[bytes, int]]] = {}
     up_to: dict[bytes, int] = {}
-    while excess_bytes > 0 and used:
+    while excess_bytes > 0:
         user = max(used, key=used.__getitem__)
         if user not in candidates:
             candidates[user] = iter(await _deletion_order(histories, user))
         candidate = next((each for each in candidates[user] if each != newest), None)
         if candidate is None:
-            del used[user]
-            continue
+            break  # The new version alone is the largest share, and nobody else pays for it.
         prefix, last = candidate
         for number in [each for each in histories[prefix] if each <= last]:
             version = histories[prefix].pop(number)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.config import limits
 from kvstore.frontends.http.time_slicing import time_sliced
-from kvstore.model.names import as_directory
+from kvstore.model.user_keys import as_directory, quoted
 from kvstore.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.store.statemachine.tables import prefix_end
 
@@ -17,11 +17,6 @@ if TYPE_CHECKING:
     from kvstore.store.statemachine.auth.permissions import UserPermissions
 
 _PAGE_BYTES = 256 * 1024
-
-
-def quoted(key: bytes) -> str:
-    """Returns a key as an error message shows it."""
-    return repr(key[:200].decode(errors="backslashreplace"))
 
 
 def invalid(problem: str) -> EtcdError:

@@ -15,10 +15,11 @@ from kvstore.extensions.config.applier import Applier
 from kvstore.extensions.config.history import History
 from kvstore.extensions.config.plan import add_changes
 from kvstore.extensions.config.retention import VersionIndex
-from kvstore.extensions.config.scope import Scope, invalid, quoted
+from kvstore.extensions.config.scope import Scope, invalid
 from kvstore.frontends.grpc.call import Call
 from kvstore.frontends.grpc.service import LargeRequest, RpcService, rpc
 from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.user_keys import quoted
 from kvstore.pb import config_pb2 as pb
 from kvstore.pb.rpc_pb2 import TxnRequest, TxnResponse
 

@@ -260,6 +260,14 @@ def test_user_with_narrow_permissions(tmp_path: Path) -> None:
 # ---- programs ------------------------------------------------------------------------------------
 
 
+def test_a_lock_under_the_prefix_is_no_variable(client: Client) -> None:
+    write(client, {"host": "one"})
+    with client.lock("/shop/leader"):
+        printed = kvstore(*on_change(client), "--env-prefix=/shop/", "--once", "--", "env")
+    assert "HOST=one" in printed
+    assert "LEADER_" not in printed
+
+
 def test_variables(client: Client) -> None:
     write(client, {"a/db/host": "one", "a/max-size": "5", "a/bin": b"\0"})
     write(client, {"b/db/host": "two\n", "b/java_opts": "-Xmx1g"})

@@ -16,6 +16,15 @@ from tests.support.sizes import nightly
 
 pytestmark = [pytest.mark.integration, pytest.mark.process]
 
+_DATA = "/kvstore/config/data/%2Fold%2F/000000000001"
+STORED_VERSION = {
+    "/kvstore/config/versions/%2Fold%2F/000000000001": (
+        "08011880d6bbd4af342202616c28013203576879380140014801508020"
+    ),
+    f"{_DATA}/values/000000000000": "78016b3ac2987884d1f00863d211c6ff002561058a",
+    f"{_DATA}/undo/000000000000": "78016b3ec2987884d1e00863d281238cc947188d003f1b06a5",
+}
+
 
 def stored(client, prefix):
     """Returns what any etcd client reads."""
@@ -76,6 +85,40 @@ def test_concurrent_applies_never_mix(cluster, client, prefix):
     for revision, values in applied.items():
         found = client.scan(prefix, revision=revision)
         assert {kv.key.decode().rpartition("/")[2]: kv.value.decode() for kv in found} == values
+
+
+def test_applies_to_nested_prefixes_see_each_other(cluster, client, prefix):
+    """Neither names a key of the other, and each deletes the other's if it comes second."""
+    with (
+        Client(cluster.servers[0].endpoint, timeout=60) as one,
+        Client(cluster.servers[1].endpoint, timeout=60) as other,
+        ThreadPoolExecutor(2) as pool,
+    ):
+        for number in range(5):
+            wide = f"{prefix}{number}/"
+            operations = (
+                config.apply(wide, {"db/a": "1"}, prune=True),
+                config.apply(wide + "db/", {"b": "1"}, prune=True),
+            )
+            list(pool.map(Client.call, (one, other), operations))
+            assert list(stored(client, wide)) in (["db/a"], ["db/b"])
+
+
+def test_rollback_without_a_number_keeps_an_earlier_hotfix(client, prefix):
+    client.call(config.apply(prefix, {"pool": "10", "host": "good"}))
+    client.put(prefix + "pool", "50")
+    client.call(config.apply(prefix, {"pool": "50", "host": "bad"}))
+    assert client.call(config.rollback(prefix)).version.message == "Undo version 2"
+    assert stored(client, prefix) == {"pool": "50", "host": "good"}
+
+
+def test_stored_history_opens(client):
+    """These are the keys that the first release with a history has stored for one version."""
+    for key, value in STORED_VERSION.items():
+        client.put(key, bytes.fromhex(value))
+    version, changes = client.call(config.show("/old/"))
+    assert (version.number, version.author, version.message) == (1, "al", "Why")
+    assert changes == (("a", b"0", b"1"), ("b", None, b"\xff"), ("c", b"2", None))
 
 
 def test_keys_are_deleted_only_on_request_and_never_with_a_lease(client, prefix):
@@ -169,7 +212,7 @@ def test_old_versions_are_deleted_with_their_data(client, prefix):
 @pytest.mark.parametrize(
     ("values", "message"),
     [
-        ({str(at): "" for at in range(50_001)}, "more than 50000 keys"),
+        ({str(at): "" for at in range(20_001)}, "more than 20000 keys"),
         ({str(at): bytes(1_000_000) for at in range(5)}, "more than 4718592 bytes"),
         ({"a": bytes(1_600_000)}, "a' is too large"),
     ],

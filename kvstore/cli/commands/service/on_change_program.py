@@ -14,7 +14,7 @@ from kvstore.agent.on_change.settings import EnvironmentSettings, Settings
 from kvstore.cli.context import as_bytes
 from kvstore.cli.exits import bad_args
 from kvstore.cli.options import DURATION
-from kvstore.model.names import as_directory
+from kvstore.model.user_keys import as_directory
 
 
 def _signal(

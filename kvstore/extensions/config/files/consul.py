@@ -18,6 +18,9 @@ def is_export(root: Node) -> bool:
 def values_of_export(root: Node, source: str, prefix: str, *, drop_flags: bool) -> dict[str, bytes]:
     """Returns the values by name. Consul's keys are complete, so `prefix` is removed from keys that
     start with it."""
+    if not root.value:
+        problem = "the export has no keys; check its prefix, or for no keys at all, write {}"
+        raise error_at(source, root, problem)
     values: dict[str, bytes] = {}
     for entry in root.value:
         key, flags, encoded = _fields(entry, source)

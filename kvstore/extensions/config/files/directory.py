@@ -18,6 +18,9 @@ from kvstore.base.parsing.strict_yaml import DocumentError, read_limited
 from kvstore.extensions.config.limits import FILE_BYTES_MAX, KEYS_MAX
 
 _NOTHING: Final = "%_"
+_NO_KEYS: Final = ".gitkeep"
+"""Shows that a directory is empty on purpose, and not because a checkout has failed."""
+_FILE_NAME_BYTES_MAX: Final = 255
 _IGNORED: Final = re.compile(
     r"\.git(ignore|attributes|keep)?|\.DS_Store|Thumbs\.db|desktop\.ini|\.[._#].*|\..*\.sw[op]|.*~",
     re.DOTALL,
@@ -39,20 +42,22 @@ def read_directory(root: Path) -> dict[str, bytes]:
             raise DocumentError(
                 f"{root}: the directory has more than {KEYS_MAX} files or {FILE_BYTES_MAX} bytes"
             )
+    if not values and not (root / _NO_KEYS).exists():
+        raise DocumentError(f"{root}: the directory has no files; for no keys, create {_NO_KEYS}")
     return values
 
 
 def _files(folder: Path, start: str, parents: tuple[Path, ...]) -> Iterator[tuple[str, Path]]:
     """Yields names and paths. `parents` has the real paths of the root, `folder` and those between.
 
-    A link may not leave the root, or a file in a pull request could publish any file of the host
-    that applies it.
+    A link may neither leave the root nor lead into .git, or a pull request could publish the
+    credentials of the host that applies it.
     """
     for entry in _entries(folder):
         path, name = Path(entry.path), start + _segment_of(entry.name)
-        if entry.is_symlink() and not path.resolve().is_relative_to(parents[0]):
+        if entry.is_symlink() and not _is_inside(path.resolve(), parents[0]):
             raise DocumentError(
-                f"{path}: the link leads out of the directory; copy the file instead"
+                f"{path}: the link leads out of the directory's files; copy its target"
             )
         if entry.is_file():
             yield name, path
@@ -60,6 +65,10 @@ def _files(folder: Path, start: str, parents: tuple[Path, ...]) -> Iterator[tupl
             yield from _files(path, name + "/", (*parents, real))
         else:
             raise DocumentError(f"{path}: not a regular file, or a broken or circular link")
+
+
+def _is_inside(target: Path, root: Path) -> bool:
+    return target.is_relative_to(root) and ".git" not in target.relative_to(root).parts
 
 
 def _entries(folder: Path) -> list[os.DirEntry[str]]:
@@ -88,6 +97,8 @@ def write_directory(values: Mapping[str, bytes], root: Path) -> None:
         for source, target in ((root, old), (new, root)):
             for entry in _entries(source):
                 os.rename(entry.path, target / entry.name)
+    if not values:
+        (root / _NO_KEYS).touch()
 
 
 def _file_name(segment: str) -> str:
@@ -96,6 +107,8 @@ def _file_name(segment: str) -> str:
         name = name[:-1] + _percent("~")
     if name == "." or _IGNORED.fullmatch(name):
         name = _percent(name[0]) + name[1:]
+    if len(name.encode()) + len(_NOTHING) > _FILE_NAME_BYTES_MAX:
+        raise DocumentError(f"{segment!r:.100} is too long for a file name; use another format")
     return name or _NOTHING
 
 

@@ -11,6 +11,7 @@ import binascii
 import json
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, Final
 
 import yaml
@@ -38,7 +39,7 @@ _NODES_MAX: Final = 2_000_000
 def compose(content: bytes, source: str, *, is_json: bool) -> Node:
     """Parses a file."""
     try:
-        root = parse_with(content, source, _compose_json if is_json else compose_yaml)
+        root = parse_with(content, source, _compose_json if is_json else _compose_yaml)
     except json.JSONDecodeError as error:
         raise DocumentError(f"{source}:{error.lineno}: invalid JSON: {error.msg}") from None
     if root is None:
@@ -46,9 +47,12 @@ def compose(content: bytes, source: str, *, is_json: bool) -> Node:
     return root
 
 
-def compose_yaml(text: str) -> Node | None:
+def _compose_yaml(text: str) -> Node | None:
     """Uses libyaml, which is ten times as fast as the parser of `strict_yaml`. The depth is checked
     first, because its composer would overflow the stack."""
+    with suppress(json.JSONDecodeError):
+        if text.lstrip().startswith(("{", "[")):
+            return _compose_json(text)  # YAML reads a few of JSON's strings differently.
     depth = 0
     for event in yaml.parse(text, Loader=yaml.CBaseLoader):
         if isinstance(event, yaml.CollectionEndEvent):

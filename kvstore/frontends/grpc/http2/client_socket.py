@@ -168,6 +168,7 @@ class ClientSocket(asyncio.Protocol):
         self._backlog = b""
         self._slice_bytes = limits.READ_SLICE_BYTES
         """How much of this client's input can be processed in about `limits.READ_SLICE_S`."""
+        self._is_queued = False
         self._marked = False
         self._last_received_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -235,6 +236,7 @@ class ClientSocket(asyncio.Protocol):
 
     def process_backlog(self) -> None:
         """Processes the next slice of the input that earlier slices have left."""
+        self._is_queued = False
         connection = self._connection
         if connection is None or self._transport is None or self._closing or connection.paused:
             return
@@ -256,7 +258,8 @@ class ClientSocket(asyncio.Protocol):
             return
         if connection.paused or self._has_backlog(connection):
             transport.pause_reading()
-            if not connection.paused:
+            if not (connection.paused or self._is_queued):
+                self._is_queued = True
                 self._server.queue_backlog(self)
         else:
             transport.resume_reading()

@@ -7,8 +7,9 @@ in that client's own queue:
 
 - A client with more than a few requests at a time is *heavy*. Any other active one is *light*.
 - While any member has a light client, the heavy clients of all members share one `window_bytes`,
-  because they share the log. A light request waits for at most that much work.
-- Otherwise several heavy clients share a much larger window, and a single one has no limit.
+  because they share the log. Each may still have as much in flight as a light client.
+- Otherwise the heavy clients of each member share a much larger window, and a single one in the
+  cluster has no limit.
 
 Each client has separate lanes, so that its reads never wait for its writes, nor its cheap writes
 for its expensive ones. Within a lane, requests start in order. Renewals, health changes in the

@@ -77,7 +77,7 @@ def test_files_as_windows_saves_them(file_format, text):
     [
         ("yaml", "a: 1\nb: 2\na: 3", "f:3: duplicate key 'a'"),
         ("yaml", "a: {b: 1}\na/b: 2", "f:2: duplicate key 'a/b'"),
-        ("yaml", "a:\n\tb: 1", "f:2: invalid YAML"),
+        ("yaml", "a:\n\tb: 1", "there is a tab nearby"),
         ("yaml", "a: 1\nb: \x1b", "f:2: invalid YAML: remove the character U+001B"),
         ("yaml", "a: 1\n---\nb: 2", "f:3: invalid YAML: a second document"),
         ("yaml", "a: 1\nb: !secret x", "f:2: unknown tag '!secret'"),
@@ -128,7 +128,8 @@ def test_consul_export(file_format):
     assert parse(consul_export("shop/a", "shop/b/c"), file_format) == {"a": "v", "b/c": "v"}
     assert parse(consul_export("pay/a"), file_format) == {"pay/a": "v"}
     assert parse('[{"key": "null", "flags": 0, "value": null}]', file_format) == {"null": ""}
-    assert parse("[]", file_format) == {}
+    with pytest.raises(DocumentError, match="the export has no keys"):
+        parse("[]", file_format)
     assert parse(consul_export("a", flags=42), file_format, drop_flags=True) == {"a": "v"}
     with pytest.raises(DocumentError, match=r"key 'a' has the flags 42.*--drop-flags"):
         parse(consul_export("a", flags=42), file_format)
@@ -164,13 +165,27 @@ def test_directory_ignores_clutter_and_keeps_it(tmp_path):
 
 def test_failed_export_leaves_the_directory_as_it_was(tmp_path):
     directory.write_directory({"a": b"1"}, tmp_path)
-    with pytest.raises(OSError, match="too long"):
+    with pytest.raises(DocumentError, match="too long"):
         directory.write_directory({"b": b"2", "x" * 300: b"3"}, tmp_path)
     assert [each.name for each in tmp_path.iterdir()] == ["a"]
 
 
-@pytest.mark.parametrize(("target", "message"), [("..", "leads out"), (".", "circular")])
+@pytest.mark.parametrize(
+    ("target", "message"), [("..", "leads out"), (".git", "leads out"), (".", "circular")]
+)
 def test_directory_rejects_dangerous_links(tmp_path, target, message):
     (tmp_path / "link").symlink_to(Path(target))
     with pytest.raises(DocumentError, match=message):
         directory.read_directory(tmp_path)
+
+
+def test_directory_without_files_must_be_marked(tmp_path):
+    with pytest.raises(DocumentError, match="has no files"):
+        directory.read_directory(tmp_path)
+    directory.write_directory({}, tmp_path)
+    assert directory.read_directory(tmp_path) == {}
+
+
+def test_json_on_standard_input_is_not_read_as_yaml():
+    values = {"a": "\x85\x7f".encode()}
+    assert formats.parse(formats.render(values, "json"), "f", "yaml", "/") == values

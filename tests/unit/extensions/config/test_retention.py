@@ -76,3 +76,12 @@ async def test_latest_version_of_a_prefix_goes_last():
         await stored.add(b"/%d/" % (number % 8), "a", 300)
     assert all(stored.histories.values())
     assert stored.total_bytes <= 4_000
+
+
+@on_loop
+async def test_version_above_the_limit_costs_other_users_nothing():
+    stored = Histories()
+    await stored.add(b"/quiet/", "quiet", 300)
+    for _ in range(2):
+        await stored.add(b"/large/", "large", 5_000)
+    assert (list(stored.histories[b"/quiet/"]), list(stored.histories[b"/large/"])) == ([1], [2])
