@@ -1,7 +1,7 @@
 """Global flags, and click classes that parse the command line like etcdctl.
 
-Global flags may appear before or after the subcommand. As in etcdctl, boolean flags accept `=true`
-and `=false`, and `-w=json` is equivalent to `-wjson`.
+As in etcdctl, flags may appear before or after the subcommand, boolean flags accept `=true` and
+`=false`, and `-w=json` is equivalent to `-wjson`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from kvstore.base.extension import prefix_flags
 from kvstore.base.parsing.go_values import BadValueError, parse_duration
 from kvstore.cli.exits import BAD_ARGS, exit_on_error
 from kvstore.cli.grpc_log import importing_grpc
+from kvstore.cli.leading_flags import is_flag, pass_on_flags, takes_as_value
 
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
@@ -265,18 +266,18 @@ def normalize_flags(ctx: click.Context, args: list[str]) -> list[str]:
     # A flag without a negative form is keyed by its option, so that `=false` can replace it.
     result: dict[object, list[str]] = {}
     pending: click.Option | None = None
+    args = pass_on_flags(ctx, args)
     for position, arg in enumerate(args):
-        is_flag = arg.startswith("-") and arg != "-"
-        # An option with a `flag_value` does not require a value.
-        if pending is not None and not (is_flag and isinstance(pending.flag_value, str)):
+        if pending is not None and not takes_as_value(pending, arg):
+            result[position - 1][0] += f"={pending.flag_value}"
+            pending = None
+        if pending is not None:
             result[position] = [arg]
             pending = None
-        elif arg == "--" or not (is_flag or ctx.allow_interspersed_args):
+        elif arg == "--" or not (is_flag(arg) or ctx.allow_interspersed_args):
             result[position] = args[position:]
             break
         else:
-            if pending is not None:
-                result[position - 1][0] += f"={pending.flag_value}"
             option, words = options.get(arg.partition("=")[0]), _normalize_flag(arg, options)
             is_switch = option and option.is_flag and not option.secondary_opts
             # An invalid value is never replaced, so that click rejects it.
