@@ -51,9 +51,9 @@ class Session(AbstractContextManager["Session"]):
     @cached_property
     def endpoints(self) -> tuple[str, ...]:
         """The endpoints from --endpoints."""
-        endpoints = tuple(
-            each.strip() for each in self._values["endpoints"].split(",") if each.strip()
-        )
+        # As in etcdctl, quotes are not part of an endpoint. Docker's --env-file keeps them.
+        words = (each.strip().strip('"') for each in self._values["endpoints"].split(","))
+        endpoints = tuple(filter(None, words))
         if not endpoints:
             raise bad_args("--endpoints is empty")
         if not self._values["insecure_transport"]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import threading
 from collections.abc import Iterable, Sequence
@@ -11,6 +12,8 @@ from kvstore.client.limits import CONNECT_TIMEOUT_S, DEFAULT_PORT, DEFAULT_TIMEO
 from kvstore.client.transport.forks import reset_in_child
 
 __all__ = ("Endpoint", "Rotation", "outgoing_address", "parse_endpoints")
+
+_UNIX_SOCKET = re.compile(r"unix(?P<tls>s?):(//)?(?P<path>.*)", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,38 +32,41 @@ class Endpoint:
 
     @classmethod
     def parse(cls, text: str, *, secure: bool = False) -> Endpoint:
-        """Parses `host`, `host:port`, `http(s)://host:port` or `unix(s)://path`.
+        """Parses `host`, `host:port`, `:port`, `http(s)://host:port` or `unix(s):[//]path`.
 
         `secure` applies if there is no scheme. Raises ValueError if the string is invalid.
         """
-        scheme, separator, rest = text.strip().rpartition("://")
-        if separator and scheme not in ("http", "https", "unix", "unixs"):
+        text = text.strip()
+        if unix := _UNIX_SOCKET.fullmatch(text):
+            if not unix["path"]:
+                raise ValueError(f"invalid endpoint {text!r}: the path is missing")
+            return cls(text, f"unix:{unix['path']}", bool(unix["tls"]))
+        scheme, separator, rest = text.rpartition("://")
+        if "@" in rest:  # The message omits the endpoint, which may contain a password.
+            raise ValueError("invalid endpoint: it contains a login; pass the user separately")
+        if separator and scheme.lower() not in ("http", "https"):
             raise ValueError(
                 f"invalid endpoint {text!r}: scheme {scheme!r} is not http, https or unix"
             )
-        if scheme in ("unix", "unixs"):
-            if not rest:
-                raise ValueError(f"invalid endpoint {text!r}: the path is missing")
-            return cls(text.strip(), f"unix:{rest}", scheme == "unixs")
         rest = rest.rstrip("/")
         if not rest or "/" in rest or any(c.isspace() for c in rest):
             raise ValueError(f"invalid endpoint {text!r}: expected host:port")
-        return cls(text.strip(), _with_port(rest, text), scheme == "https" if separator else secure)
+        return cls(text, _target(rest, text), scheme.lower() == "https" if separator else secure)
 
 
 def _host(target: str) -> str:
     return "" if target.startswith("unix:") else target.rpartition(":")[0].strip("[]")
 
 
-def _with_port(address: str, text: str) -> str:
+def _target(address: str, text: str) -> str:
+    """Returns an address as gRPC requires it: host and port, with brackets only for IPv6."""
     host, separator, port = address.rpartition(":")
     if not separator or address.endswith("]") or (host.count(":") and not host.endswith("]")):
-        if address.count(":") and not address.startswith("["):
-            address = f"[{address}]"
-        return f"{address}:{DEFAULT_PORT}"
-    if not port.isdigit() or not 0 < int(port) < 65536 or not host:
+        host, port = address, str(DEFAULT_PORT)
+    if not port.isdigit() or not 0 < int(port) < 65536:
         raise ValueError(f"invalid endpoint {text!r}: {port!r} is not a port")
-    return address
+    host = host.removeprefix("[").removesuffix("]") or "localhost"
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def parse_endpoints(

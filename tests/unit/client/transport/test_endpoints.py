@@ -22,6 +22,12 @@ from kvstore.client.transport.endpoints import Endpoint, Rotation, parse_endpoin
         ("::1", "[::1]:2379", False),
         ("unix:///run/kv.sock", "unix:/run/kv.sock", False),
         ("unixs:///run/kv.sock", "unix:/run/kv.sock", True),
+        (":1234", "localhost:1234", False),
+        ("https://:1234", "localhost:1234", True),
+        ("https://[127.0.0.1]:2379", "127.0.0.1:2379", True),
+        ("HTTPS://host:2379", "host:2379", True),
+        ("unix:/run/kv.sock", "unix:/run/kv.sock", False),
+        ("unixs:localhost:2379", "unix:localhost:2379", True),
     ],
 )
 def test_parse(text: str, target: str, secure: bool) -> None:
@@ -30,11 +36,17 @@ def test_parse(text: str, target: str, secure: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["ftp://host", "host:port", "host:0", "host:70000", "a b", ":1", "unix://", "h/path"]
+    "text", ["ftp://host", "host:port", "host:0", "host:70000", "a b", ":", "unix://", "h/path"]
 )
 def test_invalid_endpoint_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="endpoint"):
         Endpoint.parse(text)
+
+
+def test_a_login_in_an_endpoint_is_rejected_without_being_shown() -> None:
+    with pytest.raises(ValueError, match="contains a login") as caught:
+        Endpoint.parse("https://root:secret@host:2379")
+    assert "secret" not in str(caught.value)
 
 
 def test_secure_applies_only_without_a_scheme() -> None:
