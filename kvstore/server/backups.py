@@ -1,6 +1,7 @@
-"""Offline backup operations for the CLI, implemented in `kvstore.store.member.data`."""
+"""Offline operations for the CLI, implemented in `kvstore.store.member.data`."""
 
 from kvstore.store.backup.history import Target
+from kvstore.store.member.data.offline_defrag import defragment
 from kvstore.store.member.data.restore import (
     RestoreError,
     RestoreResult,
@@ -24,6 +25,7 @@ __all__ = (
     "StorageError",
     "Target",
     "TargetError",
+    "defragment",
     "read_prefix",
     "restore",
     "salvage",

@@ -297,6 +297,18 @@ _CLUSTERING = (
         "discovery-srv-name", TEXT, "", "DNS name suffix for cluster discovery.", _NO_DISCOVERY
     ),
     unsupported("discovery", TEXT, "", "Discovery URL (etcd 3.5 and earlier).", _NO_DISCOVERY),
+    *(
+        unsupported(f"discovery-{name}", kind, default, f"{what} for discovery.", _NO_DISCOVERY)
+        for name, kind, default, what in (
+            ("insecure-transport", BOOL, "true", "Connect without TLS"),
+            ("insecure-skip-tls-verify", BOOL, "false", "Skip certificate verification"),
+            ("cert", TEXT, "", "Client certificate"),
+            ("key", TEXT, "", "Private key"),
+            ("cacert", TEXT, "", "CA bundle"),
+            ("user", TEXT, "", "User name"),
+            ("password", TEXT, "", "Password"),
+        )
+    ),
     ignored(
         "discovery-dial-timeout",
         DURATION,

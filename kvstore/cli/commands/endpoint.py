@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import click
@@ -137,14 +138,23 @@ def _for_each_endpoint[T](session: Session, cluster: bool, query: Callable[[str]
         return list(pool.map(query, endpoints))
 
 
-@click.command(cls=ClientCommand, examples=("kvstore defrag", "kvstore defrag --cluster"))
+@click.command(
+    cls=ClientCommand,
+    examples=("kvstore defrag", "kvstore defrag --cluster", "kvstore defrag --data-dir=n1.etcd"),
+)
 @_cluster
+@click.option("--data-dir", metavar="DIR", help="Defragment the files of a stopped member instead.")
 @click.pass_obj
-def defrag(session: Session, /, cluster: bool) -> None:
+def defrag(session: Session, /, cluster: bool, data_dir: str | None) -> None:
     """Defragment the database to return free space to the file system.
 
     A member cannot serve requests during defragmentation, so members are processed one at a time.
     """
+    if data_dir is not None:
+        if cluster or not data_dir:
+            raise bad_args("`--data-dir` needs a directory, and cannot be set with `--cluster`")
+        _defragment_directory(Path(data_dir))
+        return
     failed = False
     for address in session.member_endpoints() if cluster else session.endpoints:
         try:
@@ -157,6 +167,16 @@ def defrag(session: Session, /, cluster: bool) -> None:
             click.echo(f"Finished defragmenting etcd member[{address}]")
     if failed:
         raise SystemExit(ERROR)
+
+
+def _defragment_directory(data_dir: Path) -> None:
+    from kvstore.server.backups import StorageError, defragment
+
+    try:
+        before_bytes, after_bytes = defragment(data_dir)
+    except StorageError as error:
+        raise CliError(f"cannot defragment {data_dir}: {error}") from None
+    click.echo(f"Finished defragmenting {data_dir} from {before_bytes} to {after_bytes} bytes")
 
 
 @click.group(cls=TextGroup, examples=("kvstore alarm list", "kvstore alarm disarm"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections.abc import Iterable
 from typing import Any
 
 import click
@@ -151,6 +152,11 @@ def put_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes
     f"{KEY_NOT_FOUND} if the key does not exist.",
 )
 @click.option(
+    "--stream",
+    is_flag=True,
+    help="Read a range of any size in pages, all at one revision. The timeout applies to each.",
+)
+@click.option(
     "--consistency",
     default="l",
     show_default=True,
@@ -166,7 +172,9 @@ def put_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes
 )
 @click.argument("args", nargs=-1, metavar="KEY [RANGE_END]", type=click.UNPROCESSED)
 @click.pass_obj
-def get(session: Session, /, args: tuple[str, ...], raw: bool, **options: Any) -> None:
+def get(
+    session: Session, /, args: tuple[str, ...], raw: bool, stream: bool, **options: Any
+) -> None:
     """Read a key or a range of keys."""
     if options["print_value_only"] and session.output_format != "simple":
         raise bad_args("print-value-only is only for `--write-out=simple`")
@@ -175,10 +183,18 @@ def get(session: Session, /, args: tuple[str, ...], raw: bool, **options: Any) -
     if raw:
         _print_raw(session, key, arguments)
         return
-    response = session.call(client.operations.range(key, **arguments))
-    session.printer.show(
-        "get", response, count_only=options["count_only"], values_only=options["print_value_only"]
-    )
+    responses: Iterable[Any]
+    if stream:
+        from kvstore.cli.paged_get import merge_pages, read_pages
+
+        pages = read_pages(session, key, arguments)
+        responses = pages if session.output_format == "simple" else [merge_pages(pages)]
+    else:
+        responses = [session.call(client.operations.range(key, **arguments))]
+    for each in responses:
+        session.printer.show(
+            "get", each, count_only=options["count_only"], values_only=options["print_value_only"]
+        )
 
 
 def _print_raw(session: Session, key: bytes, arguments: dict[str, Any]) -> None:
@@ -205,8 +221,8 @@ def _print_raw(session: Session, key: bytes, arguments: dict[str, Any]) -> None:
 def get_arguments(args: tuple[str, ...], options: dict[str, Any]) -> tuple[bytes, dict[str, Any]]:
     """Returns the key and the keyword arguments for a range request."""
     key, arguments = _key_range(args, "get", options)
-    if options.get("raw"):
-        raise bad_args("`--raw` cannot be used in a transaction; remove it")
+    for flag in filter(options.get, ("raw", "stream")):
+        raise bad_args(f"`--{flag}` cannot be used in a transaction; remove it")
     if options["consistency"] not in ("l", "s"):
         raise CliError(f'unknown consistency flag "{options["consistency"]}"', BAD_FEATURE)
     if options["print_value_only"] and options["keys_only"]:
