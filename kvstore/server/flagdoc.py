@@ -40,7 +40,8 @@ The last column of each table shows the level of support:
 * **A YAML file**, set with `--config-file` or `KVSTORE_CONFIG_FILE`. It has the same keys as in
   etcd: the flag names, and the sections `client-transport-security`, `peer-transport-security` and
   `socket-options`. Unlike in etcd, flags and variables
-  still apply to settings that the file omits. Unknown and duplicate keys are errors. An empty value
+  still apply to settings that the file omits. Unknown and duplicate keys are errors, although etcd
+  ignores unknown ones. The message lists every unknown key with its remedy. An empty value
   selects the default. Strings need no quotes: `1.10`, `007` and `on` are read literally.
   Keys of etcd 3.4 to 3.7 that have no equivalent, such as `enable-v2`, log a warning.
 

@@ -11,59 +11,23 @@ its value only after `=`.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvstore.base.flag import Flag, FlagSupport, FlagType, Value
 from kvstore.server import environment
 from kvstore.server.flags import FLAGS, FLAGS_BY_NAME
+from kvstore.server.setting_names import COMMAND_LINE_ONLY, SECTIONS, flag_hint, key_hint
 
 if TYPE_CHECKING:
     from kvstore.base.parsing.strict_yaml import SourceNode
 
 
 _MAX_CONFIG_BYTES = 1024 * 1024
-
-_SECURITY_SECTIONS: Mapping[str, Mapping[str, str]] = {
-    "client-transport-security": {
-        "cert-file": "cert-file",
-        "key-file": "key-file",
-        "client-cert-file": "client-cert-file",
-        "client-key-file": "client-key-file",
-        "client-cert-auth": "client-cert-auth",
-        "trusted-ca-file": "trusted-ca-file",
-        "auto-tls": "auto-tls",
-        "crl-file": "client-crl-file",
-        "allowed-cn": "client-cert-allowed-cn",
-        "allowed-cns": "client-cert-allowed-cn",
-        "allowed-hostname": "client-cert-allowed-hostname",
-        "allowed-hostnames": "client-cert-allowed-hostname",
-    },
-    "peer-transport-security": {
-        "cert-file": "peer-cert-file",
-        "key-file": "peer-key-file",
-        "client-cert-file": "peer-client-cert-file",
-        "client-key-file": "peer-client-key-file",
-        "client-cert-auth": "peer-client-cert-auth",
-        "trusted-ca-file": "peer-trusted-ca-file",
-        "auto-tls": "peer-auto-tls",
-        "crl-file": "peer-crl-file",
-        "allowed-cn": "peer-cert-allowed-cn",
-        "allowed-cns": "peer-cert-allowed-cn",
-        "allowed-hostname": "peer-cert-allowed-hostname",
-        "allowed-hostnames": "peer-cert-allowed-hostname",
-        "skip-client-san-verification": "peer-skip-client-san-verification",
-    },
-    "socket-options": {
-        "reuse-port": "socket-reuse-port",
-        "reuse-address": "socket-reuse-address",
-    },
-    "discovery-config": {"token": "discovery-token"},
-}
-"""The sections of etcd's configuration file, each mapping its keys to flag names."""
+_VARIABLE_LINE = re.compile(rb"^[ \t]*(export +)?(ETCD|KVSTORE)_[A-Z0-9_]+=", re.MULTILINE)
 
 _FILE_ALIASES: Mapping[str, str] = {
     "experimental-snapshot-catch-up-entries": "snapshot-catchup-entries",
@@ -222,7 +186,7 @@ def _from_arguments(argv: Sequence[str]) -> Iterator[tuple[str, Value, str]]:
         name, equals, text = word.removeprefix("-").removeprefix("-").partition("=")
         flag = FLAGS_BY_NAME.get(name)
         if flag is None:
-            raise UsageError(f"unknown flag --{name}{_suggestion(name)}")
+            raise UsageError(f"unknown flag --{name}; {flag_hint(name)}")
         origin = f"--{name}"
         if flag.type is FlagType.BOOL:
             text = text if equals else "true"
@@ -230,11 +194,6 @@ def _from_arguments(argv: Sequence[str]) -> Iterator[tuple[str, Value, str]]:
             reject_if(not rest, f"{origin} requires a value ({flag.type.value})")
             text = rest.pop(0)
         yield flag.name, parse_setting(origin, flag.parse, text), origin
-
-
-def _suggestion(name: str) -> str:
-    suggestions = get_close_matches(name, FLAGS_BY_NAME, n=1)
-    return f"; did you mean --{suggestions[0]}?" if suggestions else "; see `kvstore serve --help`"
 
 
 def _from_environment(environ: Mapping[str, str]) -> Iterator[tuple[str, Value, str]]:
@@ -247,32 +206,54 @@ def _from_environment(environ: Mapping[str, str]) -> Iterator[tuple[str, Value, 
 
 def _from_file(path: Path, notes: list[str]) -> _ExplicitSettings:
     # Imported lazily, because most servers have no configuration file and YAML is slow to load.
-    from kvstore.base.parsing.strict_yaml import DocumentError, read_yaml
+    from kvstore.base.parsing.strict_yaml import DocumentError, parse_yaml, read_limited
 
+    content = b""
     try:
-        document = read_yaml(path, _MAX_CONFIG_BYTES)
+        content = read_limited(path, _MAX_CONFIG_BYTES)
+        document = parse_yaml(content, str(path))
         explicit: _ExplicitSettings = {}
-        for key, node in document.pairs().items() if document is not None else ():
-            section = _SECURITY_SECTIONS.get(key)
-            if section is None:
-                if not _has_no_effect(key, node, notes):
-                    _add_setting(explicit, FLAGS_BY_NAME.get(_FILE_ALIASES.get(key, key)), node)
-            elif not node.is_empty:
-                for inner, inner_node in node.pairs().items():
-                    if not _has_no_effect(f"{key}.{inner}", inner_node, notes):
-                        _add_setting(
-                            explicit, FLAGS_BY_NAME.get(section.get(inner, "")), inner_node
-                        )
+        unknown = _add_settings(explicit, document, "", notes) if document is not None else []
     except OSError as error:
-        raise UsageError(f"cannot read the file {path}: {error.strerror}") from None
+        raise UsageError(f"cannot read the configuration file {path}: {error.strerror}") from None
     except DocumentError as error:
+        reject_if(
+            _VARIABLE_LINE.search(content),
+            f"{path} contains environment variables, but a configuration file is YAML; load it "
+            "with systemd's EnvironmentFile= or Docker's --env-file instead of --config-file",
+        )
         raise UsageError(str(error)) from None
+    reject_if(unknown, "\n".join(unknown))
     return explicit
 
 
-def _has_no_effect(key: str, node: SourceNode, notes: list[str]) -> bool:
+def _add_settings(
+    explicit: _ExplicitSettings, mapping: SourceNode, section: str, notes: list[str]
+) -> list[str]:
+    """Adds the settings of a section, or of the whole file if `section` is "".
+
+    Returns an error message for each unknown key, so that one edit can correct them all.
+    """
+    unknown: list[str] = []
+    nodes = mapping.pairs()
+    for key, node in nodes.items():
+        name = SECTIONS[section].get(key, "") if section else _FILE_ALIASES.get(key, key)
+        if name in SECTIONS:
+            unknown += [] if node.is_empty else _add_settings(explicit, node, name, notes)
+        elif _has_no_effect(node, notes):
+            continue
+        elif name in FLAGS_BY_NAME:
+            _add_setting(explicit, FLAGS_BY_NAME[name], node)
+        else:
+            siblings = [each for each, sibling in nodes.items() if not sibling.is_empty]
+            hint = key_hint(key, section, siblings, node.pairs() if node.is_mapping else ())
+            unknown.append(f"{node}: unknown setting; {hint}")
+    return unknown
+
+
+def _has_no_effect(node: SourceNode, notes: list[str]) -> bool:
     """Returns whether the key is ignored, and adds a warning unless its value is empty or false."""
-    reason = _FILE_KEYS_WITHOUT_EFFECT.get(key)
+    reason = _FILE_KEYS_WITHOUT_EFFECT.get(node.field)
     if reason is None:
         return False
     if not node.is_empty and not (node.is_flag and not node.flag()):
@@ -280,12 +261,10 @@ def _has_no_effect(key: str, node: SourceNode, notes: list[str]) -> bool:
     return True
 
 
-def _add_setting(explicit: _ExplicitSettings, flag: Flag | None, node: SourceNode) -> None:
+def _add_setting(explicit: _ExplicitSettings, flag: Flag, node: SourceNode) -> None:
     """Adds one setting from the file. As in etcd's sample file, an empty value means the
     default."""
-    if flag is None:
-        raise node.error(f"unknown setting{_file_suggestion(node.field)}")
-    if flag.name in ("config-file", "version"):
+    if flag.name in COMMAND_LINE_ONLY:
         raise node.error("this setting is only valid on the command line")
     if node.is_empty:
         return
@@ -310,7 +289,10 @@ def _add_setting(explicit: _ExplicitSettings, flag: Flag | None, node: SourceNod
 def _text(node: SourceNode, flag: Flag) -> str:
     """Returns a scalar in command-line syntax."""
     if node.is_mapping or node.is_list:
-        raise node.error(f"expected a single value ({flag.type.value})")
+        example = f", such as '{flag.default}'" if flag.default else ""
+        raise node.error(
+            f"expected a single value ({flag.type.value}); write it as on the command line{example}"
+        )
     if flag.type is FlagType.INT and node.is_number:
         return str(node.number())
     if flag.type is FlagType.DURATION and node.is_number:
@@ -319,8 +301,3 @@ def _text(node: SourceNode, flag: Flag) -> str:
     if (flag.type is FlagType.BOOL or flag.name == "feature-gates") and node.is_flag:
         return str(node.flag()).lower()
     return node.text()
-
-
-def _file_suggestion(key: str) -> str:
-    suggestions = get_close_matches(key, [*FLAGS_BY_NAME, *_SECURITY_SECTIONS], n=1)
-    return f"; did you mean {suggestions[0]}?" if suggestions else ""
