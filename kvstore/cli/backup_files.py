@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Any, BinaryIO, ClassVar, Final, Self
 import click
 
 from kvstore.base.extension import declared
+from kvstore.base.paths import exists
 from kvstore.base.sanitize import escape_unprintable
 from kvstore.cli.context import Session
-from kvstore.cli.exits import IO, CliError, bad_args, termination_interrupts
+from kvstore.cli.exits import IO, CliError, bad_args, file_errors, termination_interrupts
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -126,10 +127,12 @@ def open_local(name: str) -> Iterator[Path | BinaryIO]:
         if sys.stdin.isatty():
             raise bad_args("cannot read a backup from a terminal; redirect standard input")
         yield sys.stdin.buffer if sys.stdin.seekable() else _Pipe(sys.stdin.fileno(), closefd=False)
-    elif path.is_file():
-        yield path
-    elif path.is_fifo():
-        with _Pipe(path) as pipe:
-            yield pipe
-    else:
-        raise CliError(f"file not found: {name}", IO)
+        return
+    with file_errors("cannot read the backup"):
+        if not exists(path):
+            raise CliError(f"file not found: {name}", IO)
+        source = _Pipe(path) if path.is_fifo() else path.open("rb")
+    with source:
+        if not (path.is_file() or path.is_fifo()):
+            raise CliError(f"cannot read the backup: {name} is neither a file nor a pipe", IO)
+        yield path if path.is_file() else source

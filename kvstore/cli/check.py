@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from kvstore.base.paths import exists
+from kvstore.cli.exits import print_error
 from kvstore.cli.options import ClientGroup
 
 _EXIT_CORRUPT = 1
@@ -38,8 +39,8 @@ def check(ctx: click.Context, /, data_dir: Path | None, wal_dir: Path | None, qu
     """Verify the checksums of a stopped member's WAL, snapshots and database.
 
     Exits with 0 if the data is intact, with 1 if it is corrupt (the output gives the location and
-    the remedy), and with 2 on a usage error or if the member is running. To benchmark a running
-    cluster, use `check perf`.
+    the remedy), and with 2 on a usage error, if the member is running or if this user may not read
+    its files. To benchmark a running cluster, use `check perf`.
     """
     if ctx.invoked_subcommand is not None:
         return
@@ -49,20 +50,23 @@ def check(ctx: click.Context, /, data_dir: Path | None, wal_dir: Path | None, qu
         )
     # Imported lazily so that --help does not load the storage library.
     from kvstore.server.backups import TABLES
+    from kvstore.store.storage.access import check_access
     from kvstore.store.storage.check import check_data_dir
+    from kvstore.store.storage.errors import DiskError
     from kvstore.store.storage.layout import DirectoryLock, Layout
 
     layout = Layout(data_dir, wal_dir)
     try:
-        has_data = exists(layout.member)
-    except OSError as error:
-        raise click.UsageError(f"{data_dir} cannot be used: {error.strerror}") from None
-    if not has_data:
-        raise click.UsageError(f"{data_dir} is not a member's data directory")
-    holder = DirectoryLock.holder(layout.lock_file)
-    if holder is not None:
-        raise click.UsageError(f"{data_dir} is in use by process {holder}; stop it first")
-    report = check_data_dir(data_dir, wal_dir=wal_dir, tables=TABLES)
+        check_access(layout, writable=False)
+        if not exists(layout.member):
+            raise click.UsageError(f"{data_dir} is not a member's data directory")
+        holder = DirectoryLock.holder(layout.lock_file)
+        if holder is not None:
+            raise click.UsageError(f"{data_dir} is in use by process {holder}; stop it first")
+        report = check_data_dir(data_dir, wal_dir=wal_dir, tables=TABLES)
+    except DiskError as error:
+        print_error(f"cannot check {data_dir}: {error}")
+        sys.exit(_EXIT_USAGE if error.needs_operator else _EXIT_CORRUPT)
     if not quiet:
         for note in report.notes:
             click.echo(note)

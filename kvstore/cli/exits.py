@@ -93,6 +93,17 @@ def exit_on_error(*, debug: bool = False) -> Iterator[None]:
         _exit(code)
 
 
+@contextmanager
+def file_errors(failure: str) -> Iterator[None]:
+    """Starts the message of an OSError with the operation that failed, such as "cannot read X"."""
+    try:
+        yield
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        raise CliError(f"{failure}: {_describe(error)[0]}", IO) from None
+
+
 def _exit(code: int) -> NoReturn:
     try:
         if sys.stdout is not None:

@@ -24,6 +24,18 @@ Listener = tuple[socket.socket, ListenUrl]
 _LOG = logging.getLogger(__name__)
 _DNS_FLAG = "listen-dns"
 _DNS_ATTEMPTS = 20
+_PORT_REASONS = {
+    errno.EADDRINUSE: (
+        "the port is in use by another process; stop that process or set another port in --{flag}"
+    ),
+    errno.EACCES: "permission denied; set a port of 1024 or higher in --{flag}",
+    errno.EADDRNOTAVAIL: "this host has no such address; check --{flag}",
+}
+_SOCKET_FILE_REASONS = {
+    errno.EADDRINUSE: "another process or file has this path; set another one in --{flag}",
+    errno.EACCES: "permission denied; set a path in --{flag} that this user may write to",
+    errno.ENOENT: "its directory does not exist; create it, or set another path in --{flag}",
+}
 
 
 @dataclass(slots=True)
@@ -164,14 +176,9 @@ def _translate_errors(url: ListenUrl, flag: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        reason = {
-            errno.EADDRINUSE: (
-                "the port is in use by another process; stop that process or set another port in "
-                f"--{flag}"
-            ),
-            errno.EACCES: f"permission denied; set a port of 1024 or higher in --{flag}",
-            errno.EADDRNOTAVAIL: f"this host has no such address; check --{flag}",
-        }.get(error.errno or 0, error.strerror or str(error))
+        reasons = _SOCKET_FILE_REASONS if url.is_unix else _PORT_REASONS
+        known = reasons.get(error.errno or 0)
+        reason = known.format(flag=flag) if known else f"{error.strerror or error}; check --{flag}"
         message = f"cannot listen on {url.text}: {reason}"
         raise ServerStopError(ExitCode.FAILED, message) from error
 

@@ -580,10 +580,8 @@ def _initial_cluster(
     origin = settings.origin("initial-cluster")
     try:
         has_data = exists(data_dir / "member")
-    except OSError as error:
-        raise UsageError(
-            f"{settings.origin('data-dir')} cannot be used: {error.strerror}"
-        ) from None
+    except OSError:
+        has_data = True  # The start reports the directory, with the exit code for that.
     if has_data and not settings.text("initial-cluster"):
         return {}
     # A member may have several URLs, but no URL may belong to two members.

@@ -175,7 +175,7 @@ class _Server:
         with usage_errors(BadKeyError, "--auth-token: "):
             signed_tokens(config.logins)
         ports = startup.bind_ports(config, self._process.enter_context(ExitStack()))
-        startup.prepare_directory(config.member.data_dir)
+        startup.prepare_directory(config.member.data_dir, config.member.wal_dir)
         self._security = await startup.open_security(config, self._process)
         if self._security is not None:
             self._metrics.registry.register(self._security)

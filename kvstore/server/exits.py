@@ -27,8 +27,8 @@ EXIT_MEANINGS: dict[ExitCode, str] = {
         "open file limit is too low"
     ),
     ExitCode.DATA_DIR: (
-        "the data directory cannot be used: it is not writable, is locked by another process, or "
-        "requires another version of `kvstore` or `lmdb`"
+        "the data directory cannot be used: it or a file in it is not accessible, it is locked by "
+        "another process, or it requires another version of `kvstore` or `lmdb`"
     ),
     ExitCode.OTHER_CLUSTER: "the data directory belongs to another member or another cluster",
     ExitCode.CORRUPT: "the stored data is corrupt; the error message explains how to recover",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import logging
 import os
 import signal
@@ -53,9 +52,6 @@ _STARTUP_CODES: Final[tuple[tuple[tuple[type[BaseException], ...], ExitCode], ..
     ((ConfigurationError,), ExitCode.USAGE),
 )
 """The exit code for each cause of a failed startup, most specific cause first."""
-_PERMISSION_ERRNOS: Final = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EEXIST, errno.ENOTDIR)
-"""Errors that indicate a permission or ownership problem in the data directory, not a disk failure.
-Restarting does not help."""
 
 
 def listen_for_signals(stop_requested: asyncio.Event, log: LogWriter) -> None:
@@ -106,7 +102,7 @@ def startup_code(error: BaseException) -> ExitCode:
     while cause is not None:
         causes.append(cause)
         cause = cause.__cause__
-    if any(isinstance(each, DiskError) and each.errno in _PERMISSION_ERRNOS for each in causes):
+    if any(isinstance(each, DiskError) and each.needs_operator for each in causes):
         return ExitCode.DATA_DIR
     for kinds, code in _STARTUP_CODES:
         if any(isinstance(each, kinds) for each in causes):

@@ -36,7 +36,8 @@ from kvstore.server.shutdown import startup_code
 from kvstore.server.urls import ListenUrl, merge_urls, parse_listen
 from kvstore.store.member.errors import StartupError
 from kvstore.store.member.member import Member
-from kvstore.store.storage.errors import StorageError
+from kvstore.store.storage.access import check_access
+from kvstore.store.storage.errors import DiskError, StorageError
 from kvstore.store.storage.layout import Layout
 
 if TYPE_CHECKING:
@@ -82,12 +83,13 @@ def bind_ports(config: ServerConfig, stack: ExitStack) -> Ports:
     return Ports(http, metrics, dns, extensions)
 
 
-def prepare_directory(path: Path) -> None:
-    """Creates the data directory, and checks that this user can write to it."""
+def prepare_directory(path: Path, wal_dir: Path | None) -> None:
+    """Creates the data directory, and checks that this user can use the member's directories."""
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
     except FileExistsError:
-        message = f"the data directory {path} is a file; set --data-dir to a directory"
+        kind = "a link that leads to no directory" if path.is_symlink() else "a file"
+        message = f"the data directory {path} is {kind}; set --data-dir to a directory"
         raise ServerStopError(ExitCode.DATA_DIR, message) from None
     except OSError as error:
         raise ServerStopError(
@@ -95,12 +97,11 @@ def prepare_directory(path: Path) -> None:
             f"cannot create the data directory {path}: {error.strerror}; set --data-dir to a "
             "writable location",
         ) from None
-    if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
-        raise ServerStopError(
-            ExitCode.DATA_DIR,
-            f"the data directory {path} is not writable by this user; change its owner or set "
-            "another --data-dir",
-        )
+    try:
+        check_access(Layout(path, wal_dir), writable=True)
+    except DiskError as error:
+        message = f"cannot use the data directory {path}: {error}"
+        raise ServerStopError(startup_code(error), message) from error
     if path.stat().st_mode & 0o077:
         _LOG.warning("the data directory is accessible to other users; restrict it with chmod 700")
 
@@ -144,11 +145,10 @@ async def start_member(member: Member, config: ServerConfig) -> None:
     except (StartupError, StorageError) as error:
         raise ServerStopError(startup_code(error), str(error)) from error
     except OSError as error:
-        peers = ", ".join(config.member.listen_peer_urls)
-        raise ServerStopError(
-            ExitCode.FAILED,
-            f"cannot listen for peers on {peers}: {error.strerror or error} (--listen-peer-urls)",
-        ) from error
+        if error.filename is None:  # The peer transport's errors describe their operation.
+            raise ServerStopError(ExitCode.FAILED, error.strerror or str(error)) from error
+        failure = DiskError.of("accessing the file", Path(error.filename), error)
+        raise ServerStopError(startup_code(failure), str(failure)) from error
 
 
 def record_crashes(data_dir: Path) -> None:

@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 import click
 
 from kvstore.base.parsing.go_values import parse_list
+from kvstore.base.paths import exists
 from kvstore.cli.backup_files import backup_source, revision_option, warn
 from kvstore.cli.context import Session, takes_one_argument
-from kvstore.cli.exits import IO, CliError, bad_args, describe_error
+from kvstore.cli.exits import IO, CliError, bad_args, describe_error, file_errors
 from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import CleanUpCommand, ClientGroup
 from kvstore.server.urls import BadUrlError, check_advertised
@@ -69,7 +70,8 @@ def save(session: Session, /, file: str, allow_stale: bool, **options: Any) -> N
     if SOURCE.of(file, options).store(session, download):
         return
     to_stdout = file == "-" or _is_stdout(file)
-    warning = download(_stdout() if to_stdout else _target(file))
+    with file_errors("cannot save the backup"):
+        warning = download(_stdout() if to_stdout else _target(file))
     if to_stdout:
         sys.stdout.buffer.flush()
         if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
@@ -157,7 +159,7 @@ def _shares_stderr() -> bool:
 
 def _target(name: str) -> Path:
     target = Path(name)
-    if not target.parent.is_dir():
+    if not (exists(target.parent) and target.parent.is_dir()):
         raise CliError(f"could not open {target}.part: {target.parent} is not a directory", IO)
     if target.is_dir():
         raise CliError(f"{target} is a directory; specify a file path", IO)
@@ -306,7 +308,8 @@ def restore(_session: Session, /, file: str, **options: Any) -> None:
         continue_history=options["continue_history"],
         keeps_lease=keeps_lease,
     )
-    result = SOURCE.of(file, options).read(target, create)
+    with file_errors(f"cannot restore to {data_dir}"):
+        result = SOURCE.of(file, options).read(target, create)
     warn(*result.warnings)
     if result.rewound_to:
         click.echo(f"Omitted the changes after revision {result.rewound_to}")
@@ -345,10 +348,11 @@ def salvage(file: str, data_dir: str, wal_dir: str, **_options: Any) -> None:
 
     if file == "-":
         raise bad_args("cannot salvage to standard output; specify a file")
-    target = _target(file)
     try:
-        result = backups.salvage(Path(data_dir), Path(wal_dir) if wal_dir else None, target)
-    except (backups.StorageError, OSError) as error:
+        with file_errors(f"cannot salvage {data_dir} to {file}"):
+            target = _target(file)
+            result = backups.salvage(Path(data_dir), Path(wal_dir) if wal_dir else None, target)
+    except backups.StorageError as error:
         raise CliError(str(error), IO) from None
     warn(*(f"cannot use {each}" for each in result.skipped))
     click.echo(

@@ -16,7 +16,7 @@ from kvstore.store.member.clients.other_members import ClientsElsewhere
 from kvstore.store.member.clients.user_accounts import UserAccounts
 from kvstore.store.member.clients.work_account import WorkAccount
 from kvstore.store.member.config import MemberConfig
-from kvstore.store.member.errors import ConfigurationError, StopKind, StopReason
+from kvstore.store.member.errors import StopKind, StopReason
 from kvstore.store.member.host import Host, OsHost
 from kvstore.store.member.key_values import KeyValues
 from kvstore.store.member.leases.calls import LeaseCalls
@@ -102,9 +102,10 @@ class Member:
     # ---- lifecycle -------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Opens the data directory and joins the cluster. Raises StartupError.
+        """Opens the data directory and joins the cluster.
 
-        A failed or canceled start cleans up after itself.
+        Raises StartupError, StorageError, or OSError if a peer URL cannot be bound. A failed or
+        canceled start cleans up after itself.
         """
         assert not hasattr(self, "_runtime"), "a member can be started only once"
         self._stop_reason = asyncio.get_running_loop().create_future()
@@ -158,15 +159,12 @@ class Member:
             await runtime.start()
             self.maintenance.start()
             self.supervisor.start("clients of other members", clients_elsewhere.run)
-        except BaseException as error:
+        except BaseException:
             self._stopped = True
             await self.maintenance.stop()
             await runtime.stop(clean=True)
             await self.supervisor.stop()
-            if not isinstance(error, OSError):
-                raise
-            urls = ", ".join(self.config.listen_peer_urls)
-            raise ConfigurationError(f"cannot listen for peers at {urls}: {error}") from error
+            raise
 
     async def stop(self) -> None:
         """Transfers leadership, fails pending requests and closes the files. Idempotent."""

@@ -135,9 +135,10 @@ class PeerServer:
             reason = (
                 "the address is in use by another process"
                 if error.errno == errno.EADDRINUSE
-                else str(error)
+                else error.strerror or str(error)
             )
-            raise OSError(error.errno, f"cannot listen for peers on {address}: {reason}") from error
+            message = f"cannot listen for peers on {address}: {reason}; check --listen-peer-urls"
+            raise OSError(error.errno, message) from error
         self._servers.append(server)
 
     def _create_connection(self) -> FramedConnection:

@@ -10,10 +10,24 @@ All of these errors are local to one member. None occurs deterministically on ev
 
 from __future__ import annotations
 
-from errno import EBADMSG, EIO, ENODATA
+import errno as codes
+import os
 from pathlib import Path
 
-_MEDIUM_ERRNOS = (EIO, EBADMSG, ENODATA, 117)  # the last one is Linux's EUCLEAN
+_MEDIUM_ERRNOS = (codes.EIO, codes.EBADMSG, codes.ENODATA, 117)  # the last one is Linux's EUCLEAN
+_SETUP_ADVICE = {
+    **dict.fromkeys(
+        (codes.EACCES, codes.EPERM),
+        "This process runs as uid {uid}. Run it as the owner of the member's directories, or give "
+        "them to this user with `chown -R {uid}`.",
+    ),
+    codes.EROFS: "Mount the file system writable. If it has become read-only, check the disk.",
+    **dict.fromkeys(
+        (codes.EEXIST, codes.ENOTDIR, codes.EISDIR, codes.ELOOP, codes.ENAMETOOLONG),
+        "Check that --data-dir and --wal-dir lead to directories that only kvstore uses.",
+    ),
+}
+"""The remedies for errors that come from how the directories are set up, not from the disk."""
 
 REPLACE = (
     "Replace this member: run `kvstore member replace ID` on the host of a healthy member "
@@ -35,7 +49,7 @@ class DiskError(StorageError):
 
     def __init__(self, action: str, path: Path | str, reason: str, *, errno: int = 0) -> None:
         super().__init__(f"{action} failed: {reason} (file {path}).")
-        self.advice = (
+        self.advice = _SETUP_ADVICE.get(errno, "").format(uid=os.geteuid()) or (
             "Check the disk and its free space, then restart the process; it will recover from "
             "what is on disk."
         )
@@ -51,6 +65,11 @@ class DiskError(StorageError):
     def of(cls, action: str, path: Path, error: OSError) -> DiskError:
         """Converts an error of the operating system."""
         return cls(action, path, error.strerror or str(error), errno=error.errno or 0)
+
+    @property
+    def needs_operator(self) -> bool:
+        """Whether the cause is a permission, a mount or a path, which a restart does not change."""
+        return self.errno in _SETUP_ADVICE
 
     @property
     def is_unreadable(self) -> bool:

@@ -126,6 +126,8 @@ class DirectoryLock:
             fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
             return None
+        except OSError as error:
+            raise DiskError.of("opening the lock file", path, error) from error
         try:
             lock_file(fd, shared=True)
         except BlockingIOError:

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 from kvstore.store.member.config import MemberConfig
-from kvstore.store.member.errors import ConfigurationError, NotAMemberError, how_to_replace
+from kvstore.store.member.errors import NotAMemberError, how_to_replace
 from kvstore.store.member.host import Host
 from kvstore.store.member.membership.validator import cluster_id_of
 from kvstore.store.member.transport import (
@@ -99,11 +99,7 @@ async def wait_for_former_peers(
     """Listens on the peer port; raises NotAMember if a peer already knows this member."""
     cluster_id = cluster_id_of([member.id])
     undecided = Cluster(cluster_id, (member,), JoinStatus(JoinState.UNDECIDED))
-    try:
-        port = await network.wait(config, lambda _member_id: undecided)
-    except OSError as error:
-        urls = ", ".join(config.listen_peer_urls)
-        raise ConfigurationError(f"cannot listen for peers at {urls}: {error}") from error
+    port = await network.wait(config, lambda _member_id: undecided)
     try:
         peer = await port.wait_for_peer(cluster_id, member.id)
     finally:

@@ -10,6 +10,7 @@ from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.data.member_files import MemberFiles
 from kvstore.store.member.host import OsHost
 from kvstore.store.statemachine import StateMachine
+from kvstore.store.storage.access import check_access
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import StorageError
 from kvstore.store.storage.layout import Layout
@@ -18,6 +19,7 @@ from kvstore.store.storage.layout import Layout
 def defragment(data_dir: Path) -> tuple[int, int]:
     """Returns the store's size in bytes before and after. Raises StorageError or OSError."""
     layout, disk = Layout(data_dir), OsDisk()
+    check_access(layout, writable=True)
     layout.reject_etcd_directory(disk)
     if not disk.exists(layout.store_mark):
         raise StorageError("it is not a member's data directory; check --data-dir")

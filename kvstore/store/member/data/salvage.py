@@ -23,6 +23,7 @@ from kvstore.store.backup.exporting import exported_buckets
 from kvstore.store.member.data.member_files import apply_entries
 from kvstore.store.statemachine import StateMachine
 from kvstore.store.storage import snapshot
+from kvstore.store.storage.access import check_access
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DirectoryLockedError, StorageError
 from kvstore.store.storage.layout import DAMAGED_SUFFIX, DirectoryLock, Layout, StoreMark
@@ -67,6 +68,7 @@ def salvage(data_dir: Path, wal_dir: Path | None, target: Path) -> Salvaged:
             f"cannot save the backup: {target} is among the member's files; specify another "
             "directory"
         )
+    check_access(layout, writable=False)
     if holder := DirectoryLock.holder(layout.lock_file):
         raise DirectoryLockedError(data_dir, holder)
     skipped: list[str] = []

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.store.member.errors import ConfigurationError, StopKind
+from kvstore.store.member.errors import StopKind
 from kvstore.store.member.member import Member
 from kvstore.store.peers.network import Peers, TcpNetwork
 from tests.support.event_loops import on_loop
@@ -80,7 +80,7 @@ async def test_peer_port_in_use_is_reported_and_resources_are_released(
         threads = threading.active_count()
         refused = Member(nodes.config("b", {"b": urls}), network=nodes.network)
         async with asyncio.timeout(2):
-            with pytest.raises(ConfigurationError, match="cannot listen for peers at http://127"):
+            with pytest.raises(OSError, match=r"cannot listen for peers on 127.*in use"):
                 await refused.start()
             await refused.stop()
         await until_async(lambda: threading.active_count() == threads)
