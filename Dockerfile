@@ -39,8 +39,10 @@ EXPOSE 2379 2380
 STOPSIGNAL SIGTERM
 # The check uses only bash, because starting Python every few seconds would use more CPU than an idle member.
 # With TLS, set HEALTH_PORT to a plaintext HTTP port from --listen-metrics-urls.
-HEALTHCHECK --interval=5s --timeout=4s --start-period=10s --retries=3 \
-  CMD ["bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/${HEALTH_PORT:-2381} && printf 'GET /health HTTP/1.0\\r\\n\\r\\n' >&3 && read -r _ status _ <&3 && [ \"$status\" = 200 ]"]
+# It needs no quorum, because Docker Swarm publishes a member's name only once it is healthy, and kills it when it is not.
+# Set HEALTH_PATH=/health to wait for a quorum. The start period allows for the rebuild of a large store.
+HEALTHCHECK --interval=5s --timeout=4s --start-period=10m --retries=3 \
+  CMD ["bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/${HEALTH_PORT:-2381} && printf 'GET %s HTTP/1.0\\r\\n\\r\\n' \"${HEALTH_PATH:-/livez?startup=true}\" >&3 && read -r _ status _ <&3 && [ \"$status\" = 200 ]"]
 ENTRYPOINT ["kvstore"]
 # Unlike --data-dir, this flag yields to ETCD_DATA_DIR, KVSTORE_DATA_DIR and configuration files.
 CMD ["serve", "--default-data-dir", "/var/lib/kvstore/data"]

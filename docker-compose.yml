@@ -18,6 +18,7 @@ x-member: &member
   restart: unless-stopped
   networks: [cluster]
   environment:
+    HEALTH_PATH: /health                                                      # `up --wait` waits for a quorum
     KVSTORE_AUTO_COMPACTION_QUOTA_PERCENT: ${KVSTORE_COMPACTION_PERCENT:-}    # empty for the default
     KVSTORE_PEER_CERT_FILE: /certs/pki/member.pem
     KVSTORE_PEER_KEY_FILE: /certs/pki/member.key

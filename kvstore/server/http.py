@@ -225,8 +225,16 @@ def serving_probes(
     /metrics is served too.
     """
     started_member = member if has_started else None
-    serve = partial(_serve_probes, listeners, tls, policy, waits_for, started_member)
+    needs_peers = partial(_needs_peers, member, has_started=has_started)
+    serve = partial(_serve_probes, listeners, tls, policy, waits_for, needs_peers, started_member)
     return member.supervisor.running("startup probes", serve)
+
+
+def _needs_peers(member: Member, *, has_started: bool) -> bool:
+    """Returns whether the rest of a member's startup may depend on other members."""
+    if len(member.config.initial_cluster) > 1:
+        return True
+    return len(member.machine.members) > 1 if has_started else bool(member.waits_for)
 
 
 async def _serve_probes(
@@ -234,6 +242,7 @@ async def _serve_probes(
     tls: TlsWrapper | None,
     policy: OriginPolicy,
     waits_for: Callable[[], str],
+    needs_peers: Callable[[], bool],
     member: Member | None,
 ) -> None:
     await asyncio.sleep(_QUICK_START_S)
@@ -241,7 +250,7 @@ async def _serve_probes(
     from kvstore.frontends.http.app import make_starting_app
     from kvstore.frontends.http.server import HttpServer
 
-    server = HttpServer(make_starting_app(policy, waits_for, member))
+    server = HttpServer(make_starting_app(policy, waits_for, needs_peers, member))
     try:
         await server.prepare()
         # Serve on duplicates of the sockets. After these are closed, new connections wait in the

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import os
 import re
 import socket
 import subprocess
@@ -23,6 +21,7 @@ from kvstore.security.pki_directory import hosts_of
 from kvstore.server.flags import FLAGS
 from tests.support.command import kvstore
 from tests.support.external.fake_engine import container_info
+from tests.support.image_health import health_command, is_healthy
 
 ROOT = Path(__file__).resolve().parents[2]
 COMPOSE: dict[str, Any] = yaml.safe_load((ROOT / "docker-compose.yml").read_text())
@@ -147,9 +146,6 @@ def test_prometheus_scrapes_every_member_and_loads_the_rules() -> None:
     ],
 )
 def test_image_health_check_reflects_the_member_status(answer: bytes | None, healthy: bool) -> None:
-    found = re.search(r"HEALTHCHECK .*\\\n\s+CMD (\[.*\])", (ROOT / "Dockerfile").read_text())
-    assert found is not None
-    command = json.loads(found.group(1))
     request_lines: list[bytes] = []
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
@@ -165,18 +161,12 @@ def test_image_health_check_reflects_the_member_status(answer: bytes | None, hea
         serving = threading.Thread(target=serve, daemon=True)
         if answer is not None:
             serving.start()
-        assert "${HEALTH_PORT:-2381}" in command[-1]
-        code = subprocess.run(
-            command,
-            check=False,
-            timeout=10,
-            stderr=subprocess.DEVNULL,
-            env={**os.environ, "HEALTH_PORT": str(port)},
-        ).returncode
+        assert "${HEALTH_PORT:-2381}" in health_command()[-1]
+        passes = is_healthy(port)
         if answer is not None:
             serving.join(10)
-            assert request_lines == [b"GET /health HTTP/1.0\r\n"]
-    assert (code == 0) is healthy
+            assert request_lines == [b"GET /livez?startup=true HTTP/1.0\r\n"]
+    assert passes is healthy
 
 
 def test_container_agent_command_and_labels_parse() -> None:

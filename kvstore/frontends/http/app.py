@@ -196,10 +196,16 @@ def _cross_origin(allowed: Collection[str]) -> Middleware:
 
 
 def make_starting_app(
-    policy: OriginPolicy, waits_for: Callable[[], str], member: Member | None = None
+    policy: OriginPolicy,
+    waits_for: Callable[[], str],
+    needs_peers: Callable[[], bool],
+    member: Member | None = None,
 ) -> Application:
     """Creates the startup application. `waits_for()` describes what startup is waiting for, or
     returns "" if unknown.
+
+    `/livez?startup=true` fails unless the startup `needs_peers()`. It is for orchestrators that
+    have one probe, both to start clients and to make members reachable by their peers.
 
     Given a started `member`, the application also serves its metrics.
     """
@@ -207,7 +213,9 @@ def make_starting_app(
     def reason() -> str:
         return waits_for() or "the member is starting"
 
-    async def live(_request: Request) -> Response:
+    async def live(request: Request) -> Response:
+        if request.query.get("startup") == "true" and not needs_peers():
+            return await not_ready(request)
         return text_response("ok\n")
 
     async def health(_request: Request) -> Response:
