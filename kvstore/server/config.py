@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -580,7 +581,11 @@ def _initial_cluster(
     origin = settings.origin("initial-cluster")
     try:
         has_data = exists(data_dir / "member")
-    except OSError:
+    except OSError as error:
+        reject_if(
+            error.errno == errno.ENAMETOOLONG,
+            f"{settings.origin('data-dir')} is too long; choose a shorter path",
+        )
         has_data = True  # The start reports the directory, with the exit code for that.
     if has_data and not settings.text("initial-cluster"):
         return {}
