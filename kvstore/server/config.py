@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 from collections.abc import Mapping, Sequence
@@ -581,9 +582,11 @@ def _initial_cluster(
     try:
         has_data = exists(data_dir / "member")
     except OSError as error:
-        raise UsageError(
-            f"{settings.origin('data-dir')} cannot be used: {error.strerror}"
-        ) from None
+        reject_if(
+            error.errno == errno.ENAMETOOLONG,
+            f"{settings.origin('data-dir')} is too long; choose a shorter path",
+        )
+        has_data = True  # The start reports the directory, with the exit code for that.
     if has_data and not settings.text("initial-cluster"):
         return {}
     # A member may have several URLs, but no URL may belong to two members.
