@@ -29,6 +29,8 @@ class HistoryHashes:
     def __init__(self, member: ReadingMember) -> None:
         self._member = member
         self._requested: BoundedCache[int, bool] = BoundedCache(MAX_HASHES_REQUESTED)
+        self._hashing = asyncio.Lock()
+        """Hashes that ran together would share the time, and could all exceed a read's limit."""
         member.cluster.register_rpc(_HASH_REQUESTED, self._on_peer_notice)
 
     async def at(self, revision: int) -> HashResult:
@@ -38,7 +40,8 @@ class HistoryHashes:
             result = yield from view.hash_kv(revision)
             return HashResult(view.revision, *result)
 
-        result = await self._member.kv.read_async(reading, linearizable=False)
+        async with self._hashing:
+            result = await self._member.kv.read_async(reading, linearizable=False)
         if not self._requested.get(result.hash_revision):
             await asyncio.gather(
                 *(
@@ -53,7 +56,8 @@ class HistoryHashes:
 
     async def of_state(self) -> int:
         """Returns a hash of this member's entire state."""
-        return await self._member.kv.read_async(StateView.hash, linearizable=False)
+        async with self._hashing:
+            return await self._member.kv.read_async(StateView.hash, linearizable=False)
 
     def compaction(self, request: bytes) -> bytes:
         """Marks an encoded CompactionRequest to retain the hash if its revision was requested."""
