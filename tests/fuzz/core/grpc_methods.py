@@ -24,6 +24,7 @@ from kvstore.frontends.grpc.call import (
 from kvstore.frontends.grpc.encoding import length_delimited
 from kvstore.frontends.grpc.services.secrets import PREFIX
 from kvstore.pb import (
+    config_pb2,
     health_pb2,
     identity_pb2,
     pool,
@@ -48,7 +49,7 @@ from tests.support.event_loops import SimulatedLoop, run_simulated
 from tests.support.in_process.apis import build_api
 from tests.unit.frontends.grpc.local_node import CLUSTER_ID, MEMBER_ID, LocalNode
 
-__all__ = ("TARGETS", "nested", "request_class", "requests", "serve")
+__all__ = ("METHODS", "TARGETS", "nested", "request_class", "requests", "serve")
 
 Timeout = Callable[[], Coroutine[Any, Any, None]]
 _FRESH_EVERY = 400
@@ -255,6 +256,7 @@ def _assert_ok(error: EtcdError | None) -> None:
 
 _SUBJECT = {"kind": "PREFIX", "name": b"fuzzed/"}
 _AUTH = "/etcdserverpb.Auth/"
+_CONFIG = "/kvstore.config.v1.Config/"
 _Range = rpc_pb2.RangeRequest
 _Compare = rpc_pb2.Compare
 
@@ -301,7 +303,17 @@ def requests() -> dict[str, Sequence[Any]]:
         _Range(),
         _Range(key=b"k", revision=1),
     )
+    entries = [{"name": b"a/b", "value": b"1"}, {"name": b"", "value": b"\xff"}]
     return {
+        _CONFIG + "Apply": (
+            config_pb2.ApplyRequest(prefix=b"c", entries=entries, options={"message": "m"}),
+            config_pb2.ApplyRequest(prefix=b"c/a/", prune=True),
+        ),
+        _CONFIG + "Rollback": (config_pb2.RollbackRequest(prefix=b"c", number=1),),
+        _CONFIG + "GetVersion": (config_pb2.GetVersionRequest(prefix=b"c", number=1),),
+        _CONFIG + "Export": (config_pb2.ExportRequest(prefix=b"/"),),
+        _CONFIG + "ListVersions": (config_pb2.ListVersionsRequest(prefix=b"c"),),
+        _CONFIG + "DeleteHistory": (config_pb2.DeleteHistoryRequest(prefix=b"c/a"),),
         kv + "Range": ranges,
         kv + "RangeStream": (*ranges, _Range(key=b"\0", range_end=b"\0")),
         kv + "Put": (
@@ -481,4 +493,6 @@ def _every_method() -> list[Method]:
     return run_simulated(methods())
 
 
-TARGETS = tuple(_target(method, requests()) for method in _every_method())
+METHODS = tuple(_target(method, requests()) for method in _every_method())
+TARGETS = tuple(each for each in METHODS if _CONFIG not in each.name)
+"""The Config service needs a derived index, so only `real_member` calls it."""

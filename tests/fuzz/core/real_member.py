@@ -20,8 +20,7 @@ from kvstore.frontends.http.health import LIVE_CHECKS, READY_CHECKS, HealthCheck
 from kvstore.pb import rpc_pb2
 from kvstore.store.member.member import Member
 from kvstore.store.statemachine import CommandKind
-from tests.fuzz.core.grpc_methods import TARGETS as METHODS
-from tests.fuzz.core.grpc_methods import requests, serve
+from tests.fuzz.core.grpc_methods import METHODS, requests, serve
 from tests.fuzz.protobuf import WORDS
 from tests.fuzz.registry import Feed, RejectedError, Target
 from tests.support.event_loops import SimulatedLoop
