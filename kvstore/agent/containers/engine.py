@@ -138,7 +138,10 @@ def _read_event(data: Any) -> Event:
     actor, action = data["Actor"], data["Action"]
     attributes = actor.get("Attributes") or {}
     if data["Type"] == "network":
-        return Event(attributes.get("container", ""), action)
+        if action not in ("connect", "disconnect"):
+            return Event("", action)
+        # Docker's actor is the network, whereas Podman's is the container.
+        return Event(attributes.get("container") or actor["ID"], action)
     return Event(actor["ID"], action, signal_number(attributes.get("signal", "")))
 
 

@@ -98,6 +98,21 @@ def test_container_in_the_network_of_another(engine: FakeEngine, client: Client)
 
 
 @pytest.mark.usefixtures("agent")
+@pytest.mark.parametrize("product", ["docker", "podman"])
+def test_container_moves_to_another_network(
+    engine: FakeEngine, client: Client, product: str
+) -> None:
+    def targets() -> list[str]:
+        return [each.target for each in found(client, product)]
+
+    id_ = engine.run(product, {"kvstore.service": product}, exposed=["80/tcp"])
+    until(lambda: targets() == ["172.17.0.2:80"], "the first address is registered")
+    engine.move(id_, "other", "172.18.0.2", as_podman=product == "podman")
+    until(lambda: targets() == ["172.18.0.2:80"], "the new address is registered")
+    engine.die(id_)
+
+
+@pytest.mark.usefixtures("agent")
 def test_container_lifecycle(engine: FakeEngine, client: Client) -> None:
     labels = {"kvstore.service": "pay", "kvstore.tags": "blue"}
     ids = [

@@ -137,12 +137,23 @@ class FakeEngine:
 
     def emit(self, id_: str, action: str, **attributes: str) -> None:
         """Emits a container event."""
-        container = self.containers[id_]
-        labels = container["Config"]["Labels"]
+        labels = self.containers[id_]["Config"]["Labels"]
+        self._emit("container", action, id_, {**labels, **attributes})
+
+    def move(self, id_: str, network: str, address: str, *, as_podman: bool) -> None:
+        """Replaces the networks of a container, and emits Docker's or Podman's event."""
+        self.containers[id_]["NetworkSettings"]["Networks"] = {network: {"IPAddress": address}}
+        if as_podman:
+            self._emit("network", "connect", id_, {"network": network})
+        else:
+            network_id = sha256(network.encode()).hexdigest()
+            self._emit("network", "connect", network_id, {"container": id_, "name": network})
+
+    def _emit(self, kind: str, action: str, id_: str, attributes: Mapping[str, str]) -> None:
         event = {
-            "Type": "container",
+            "Type": kind,
             "Action": action,
-            "Actor": {"ID": id_, "Attributes": {**labels, **attributes}},
+            "Actor": {"ID": id_, "Attributes": attributes},
             "scope": "local",
             "time": 1772366400,
         }
