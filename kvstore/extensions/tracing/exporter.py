@@ -14,6 +14,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import grpc
+from google.protobuf.empty_pb2 import Empty
+from google.protobuf.message import DecodeError
+from google.protobuf.unknown_fields import UnknownFieldSet
 from opentelemetry.context import Context
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import ReadableSpan, SpanProcessor, TracerProvider
@@ -37,6 +40,8 @@ _BACKLOG: Final = 64
 _INTERVAL_S: Final = 0.5
 _EXPORT_TIMEOUT_S: Final = 10.0
 _CLOSE_TIMEOUT_S: Final = 0.25
+_WARNING_INTERVAL_S: Final = 600.0
+"""The minimum time between warnings about rejected spans, which every export may have."""
 _YIELD_S: Final = 0.0002
 """The pause after each request's spans. Without it, this thread would keep the GIL from the event
 loop for a whole switch interval."""
@@ -72,16 +77,17 @@ class Exporter:
         # The propagator warns about each invalid header, so any client could flood the log.
         logging.getLogger("opentelemetry.trace.span").setLevel(logging.ERROR)
         self._exported = Counter(
-            "kvstore_tracing_exported_spans", "Spans that the collector received.", registry=metrics
+            "kvstore_tracing_exported_spans", "Spans that the collector accepted.", registry=metrics
         )
         self._dropped = Counter(
             "kvstore_tracing_dropped_spans",
-            "Spans lost because an export failed or the queue was full.",
+            "Spans lost to a failed export, a rejection by the collector or a full queue.",
             registry=metrics,
         )
         self._address = config.address
         self._channel = self._new_channel()
         self._failing = False
+        self._next_warning_at = 0.0
         self._queue: deque[tuple[RequestTrace, Stage | None]] = deque()
         self._closing = threading.Event()
         self._closed = False
@@ -136,7 +142,7 @@ class Exporter:
                 time.sleep(_YIELD_S)
         try:
             export = self._channel.unary_unary(EXPORT_METHOD)
-            export(encode_request(self._resource, _SCOPE_NAME, spans), _EXPORT_TIMEOUT_S)
+            response = export(encode_request(self._resource, _SCOPE_NAME, spans), _EXPORT_TIMEOUT_S)
         except grpc.RpcError as error:
             self._dropped.inc(len(spans))
             if not (self._failing or self._closed):
@@ -152,10 +158,30 @@ class Exporter:
                 self._channel.close()
                 self._channel = self._new_channel()
         else:
-            self._exported.inc(len(spans))
+            self._count_response(response, len(spans))
             if self._failing:
                 _LOG.info("exporting spans to %s again", self._address)
             self._failing = False
+
+    def _count_response(self, response: bytes, sent: int) -> None:
+        """Counts the spans of a successful export. The collector may have rejected some."""
+        try:
+            rejected, message = decode_response(response)
+        except DecodeError:
+            rejected, message = sent, "the response is not an OTLP message"
+        rejected = min(rejected, sent)
+        self._exported.inc(sent - rejected)
+        self._dropped.inc(rejected)
+        if (rejected or message) and time.monotonic() >= self._next_warning_at:
+            self._next_warning_at = time.monotonic() + _WARNING_INTERVAL_S
+            _LOG.warning(
+                "the collector at %s rejected %d of %d spans and reported %.300r; check its "
+                "limits and its log",
+                self._address,
+                rejected,
+                sent,
+                message,
+            )
 
     def _build_request(self, request: RequestTrace) -> None:
         span = self._tracer.start_span(
@@ -187,7 +213,7 @@ class Exporter:
 
 
 # ---- otlp ---------------------------------------------------------------------------------------
-# Encodes spans as an OTLP `ExportTraceServiceRequest`.
+# Encodes spans as an OTLP `ExportTraceServiceRequest`, and decodes the response.
 #
 # OpenTelemetry's own exporter cannot be used. It needs `opentelemetry-proto`, and `xds-protos` (the
 # `mesh` extra) installs an older, incompatible copy of the same files over it.
@@ -244,3 +270,19 @@ def encode_request(resource: Resource, scope_name: str, spans: Iterable[bytes]) 
     return bytes_field(
         1, bytes_field(1, _attributes(1, resource.attributes)) + bytes_field(2, scope_spans)
     )
+
+
+def decode_response(response: bytes) -> tuple[int, str]:
+    """Returns the number of rejected spans and the message in the field `partial_success`. A
+    message without rejected spans is a warning. Raises DecodeError."""
+    partial_success = _field(response, 1, b"")
+    return _field(partial_success, 1, 0), _field(partial_success, 2, b"").decode(errors="replace")
+
+
+def _field[T](message: bytes, number: int, default: T) -> T:
+    """Returns the value of a field that has the type of `default`."""
+    value = default
+    for each in UnknownFieldSet(Empty.FromString(message)):
+        if each.field_number == number and isinstance(each.data, type(default)):
+            value = each.data
+    return value

@@ -48,6 +48,7 @@ class OtlpCollector:
 
     def __init__(self) -> None:
         self.messages: list[bytes] = []
+        self.response = b""
         self._server = grpc.server(ThreadPoolExecutor(1))
         export = grpc.unary_unary_rpc_method_handler(self._take)
         service, method = _EXPORT.strip("/").split("/")
@@ -59,7 +60,7 @@ class OtlpCollector:
 
     def _take(self, message: bytes, _: Any) -> bytes:
         self.messages.append(message)
-        return b""
+        return self.response
 
     def stop(self) -> None:
         self._server.stop(None).wait()
