@@ -12,6 +12,10 @@ A cancellation counts as a timeout if the request had waited for at least 40 ms,
 the service's latest response took. An instance whose own latest response took even longer is
 excused once. A request that times out more than once and never succeeds is taken to be slow itself,
 so its instances stay in use.
+
+Probes after a cancellation are shorter than the canceled request, so that their callers have time
+for a retry. One in 30 is not, because later callers may wait longer. If the instance's own latest
+response shows that some do, neither is the first, the second, the fourth and so on.
 """
 
 from __future__ import annotations
@@ -73,6 +77,8 @@ class Liveness:
         self._responded_at: dict[str, float] = {}
         self._latency_s = 0.0
         self._latency_of: dict[str, float] = {}
+        self._canceled: set[str] = set()
+        """The IDs of the instances with a cancellation since their latest response."""
         self._lock = reset_in_child(threading.Lock())
 
     def track(self, instances: Sequence[Instance]) -> None:
@@ -89,6 +95,7 @@ class Liveness:
             self._instances, self._processes = instances, processes
             self._failing = {id: each for id, each in self._failing.items() if id in same}
             self._latency_of = {id: each for id, each in self._latency_of.items() if id in same}
+            self._canceled &= same
             self._responded_at = {id: self._responded_at.get(id, -math.inf) for id in processes}
 
     def responded(self, id: str, waited_s: float) -> None:
@@ -97,6 +104,7 @@ class Liveness:
             self._failing.pop(id, None)
             self._latency_s = waited_s or self._latency_s
             self._latency_of[id] = waited_s
+            self._canceled.discard(id)
             self._responded_at[id] = self._clock()
 
     def failed(
@@ -133,8 +141,11 @@ class Liveness:
         A slow response excuses its instance only once, because the instance may have hung since.
         """
         with self._lock:
-            expected_s = max(STALL_MIN_S, self._latency_s)
-            return waited_s >= expected_s and waited_s >= self._latency_of.pop(id, 0.0)
+            if waited_s < max(STALL_MIN_S, self._latency_s):
+                return False
+            is_repeated = id in self._canceled
+            self._canceled.add(id)
+            return is_repeated or waited_s >= self._latency_of.get(id, 0.0)
 
     def unresponsive(self) -> set[str]:
         """Returns the IDs of the instances that did not respond to their latest attempt."""
@@ -186,8 +197,11 @@ class Liveness:
             scale = record.probes & -record.probes  # 1, 2, 1, 4, 1, 2, 1, 8, ...
             limit_s = math.inf
             if record.stalled and record.probes % UNLIMITED_PROBE_PERIOD:
-                remaining_s = min(remaining_s, record.canceled_s or math.inf)
-                limit_s = max(scale * PROBE_TIMEOUT_MAX_S, 2 * self._latency_of.get(id, 0.0))
+                latency_s = self._latency_of.get(id, 0.0)
+                limit_s = max(scale * PROBE_TIMEOUT_MAX_S, 2 * latency_s)
+                # A call that is canceled within the instance's latency fails there in any case.
+                if latency_s <= record.canceled_s or record.probes != scale:
+                    remaining_s = min(remaining_s, record.canceled_s or math.inf)
             spare_s = remaining_s - PROBE_RESERVE_S - 2 * self._latency_s
             share_s = max(remaining_s / 2, min(remaining_s * (1 - 0.5 / scale), spare_s))
             return max(min(limit_s, share_s), 2 * self._latency_s, PROBE_TIMEOUT_MIN_S)

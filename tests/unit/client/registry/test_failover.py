@@ -340,3 +340,33 @@ def test_probes_of_a_hung_instance_take_little_time_and_fail_no_call() -> None:
         service.latency_s, started = 0.25, service.clock.now
         assert service.failures(2000, **limits) == 0
         assert service.clock.now - started < 1.4 * 500
+
+
+def service_with_a_slow_instance_that_is_down() -> Service:
+    service = Service(2)
+    service.slow_s = {"00": 0.4}
+    assert service.failures(4) == 0
+    assert service.failures(6, cancel_after_s=0.25) == 2
+    return service
+
+
+@pytest.mark.parametrize("impatient_calls", [0, 200])
+def test_slow_instance_returns_when_callers_wait_for_it_again(impatient_calls: int) -> None:
+    service = service_with_a_slow_instance_that_is_down()
+    service.failures(impatient_calls, cancel_after_s=0.25)
+    until = service.clock.now + 3
+    while service.clock.now < until:
+        assert service.call()
+    service.attempts.clear()
+    assert service.failures(10) == 0
+    assert service.attempts == dict.fromkeys(service.ids, 5)
+
+
+def test_slow_instance_that_hangs_fails_ever_fewer_calls() -> None:
+    service = service_with_a_slow_instance_that_is_down()
+    service.faults = {"00": "hang"}
+    failures = 0
+    while service.attempts["00"] < 30:
+        failures += not service.call(cancel_after_s=0.25)
+        service.clock.now += 1
+    assert failures == 5
