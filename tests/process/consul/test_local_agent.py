@@ -409,6 +409,33 @@ def test_events_are_filtered_and_responses_are_relayed(site):
 
 
 @pytest.mark.nightly
+def test_responses_have_the_headers_of_a_member(site):
+    site.secure()
+    site.write("agent", acl={"tokens": {"agent": site.member.token}})
+    site.local.token = site.member.token
+    site.start()
+    site.local.put("kv/a", b"1")
+
+    def headers(api, method, path, body=None):
+        status, _ = api.send(method, path, body)
+        transport = {"date", "content-length", "transfer-encoding"}
+        return status, sorted(name.lower() for name in api.headers if name.lower() not in transport)
+
+    sidecar = {**APP, "Connect": {"SidecarService": {}}}
+    for request in [
+        *(("GET", f"kv{rest}") for rest in ("?recurse", "/a", "/a?raw", "/missing")),
+        *(("GET", path) for path in ("catalog/services?cached", "catalog/nodes?dc=unknown")),
+        *(("GET", path) for path in ("event/list", "snapshot", "unknown")),
+        ("DELETE", "catalog/services"),
+        ("PUT", REGISTER, sidecar),
+        *(("GET", f"agent/{path}") for path in ("services", "service/app", "checks", "self")),
+        ("GET", "agent/health/service/id/app"),
+    ]:
+        assert headers(site.local, *request) == headers(site.member, *request), request
+    policy = {"Name": "typo", "Rules": 'keys_prefix "a" { policy = "deny" }'}
+    assert "warning" in headers(site.local, "PUT", "acl/policy", policy)[1]
+
+
 def test_changes_during_an_outage_outlast_a_restart_without_acls(site):
     local, server = site.local, site.cluster.servers[0]
     agent = site.start()
