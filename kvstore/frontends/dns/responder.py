@@ -37,7 +37,6 @@ from kvstore.frontends.dns.wire import (
     QueryForm,
     QueryForms,
     error_response,
-    malformed_response,
     read_query,
     read_simple,
 )
@@ -213,9 +212,7 @@ class Responder:
                 return None
             if isinstance(read, MalformedQuery):
                 self._counts.rcodes[read.rcode] += 1
-                return malformed_response(read)
-            if read.bad_version:
-                return self._error_response(read, Rcode.BADVERS)
+                return error_response(read.query, read.rcode)
             query = read
         question = query.question.lower()
         encoded = self._cached(question)

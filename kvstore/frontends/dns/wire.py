@@ -19,11 +19,13 @@ import struct
 from array import array
 from bisect import bisect_right
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import accumulate
 from typing import Final, NamedTuple
 
 import dns.exception
 import dns.message
+import dns.wire
 from dns.opcode import Opcode
 from dns.rcode import Rcode
 from dns.rdatatype import RdataType
@@ -50,6 +52,9 @@ _TC: Final = 0x0200
 _RD: Final = 0x0100
 _CD: Final = 0x0010
 _OPCODE_SHIFT: Final = 11
+_OPCODE: Final = 0xF << _OPCODE_SHIFT
+_DO: Final = 0x8000
+"""The DNSSEC OK bit in the TTL field of an OPT record."""
 _ECHOED_FLAGS: Final = _RD | _CD
 """Flags copied from the query to the response."""
 _HEAD_BYTES: Final = 12
@@ -69,21 +74,21 @@ class Query(NamedTuple):
     flags: int
     """The flags to copy to the response."""
     question: bytes
-    """The question section: name, type and class, with the name's original case."""
+    """The question section: name, type and class, with the name's original case. It is empty only
+    in a `MalformedQuery`."""
     name_bytes: int
     """Length of the name at the start of `question`."""
     edns: int
     """The client's UDP payload size, or 0 without EDNS."""
     wants_dnssec: bool
     """The DO bit, which is copied to the response."""
-    bad_version: bool = False
-    """Whether the query uses an unsupported EDNS version."""
 
 
 class MalformedQuery(NamedTuple):
-    """A message that gets only an error response. `message` contains at least its header."""
+    """A message that gets only an error response."""
 
-    message: bytes
+    query: Query
+    """The parts that could be read."""
     rcode: Rcode
 
 
@@ -140,39 +145,54 @@ def read_query(message: bytes) -> Query | MalformedQuery | None:
     """Parses any message with dnspython. Returns None if it should be dropped."""
     if len(message) < _HEAD_BYTES or message[2] & 0x80:
         return None
-    opcode = message[2] >> 3 & 15
-    if opcode != Opcode.QUERY:
-        return MalformedQuery(message, Rcode.NOTIMP)
+    query, edns_version = read_outline(message)
+    if edns_version:  # The rest of the message may have another format.
+        return MalformedQuery(query, Rcode.BADVERS)
+    if query.flags & _OPCODE:
+        return MalformedQuery(query, Rcode.NOTIMP)
     try:
-        read = dns.message.from_wire(message)
+        dns.message.from_wire(message)
     except dns.message.UnknownTSIGKey:
-        return MalformedQuery(message, Rcode.NOTAUTH)
+        return MalformedQuery(query, Rcode.NOTAUTH)
     except dns.exception.DNSException, ValueError, IndexError, struct.error:
-        return MalformedQuery(message, Rcode.FORMERR)
-    if len(read.question) != 1:
-        return MalformedQuery(message, Rcode.FORMERR)
-    rrset = read.question[0]
-    name = rrset.name.to_wire()
-    assert name is not None
-    question = name + struct.pack(">HH", rrset.rdtype, rrset.rdclass)
-    edns = max(read.payload, UDP_BYTES_PLAIN) if read.edns >= 0 else 0
-    dnssec = bool(read.ednsflags & 0x8000)
-    flags = int(read.flags) & _ECHOED_FLAGS
-    return Query(read.id, flags, question, len(name), edns, dnssec, read.edns > 0)
+        return MalformedQuery(query, Rcode.FORMERR)
+    return query if query.question else MalformedQuery(query, Rcode.FORMERR)
 
 
-def malformed_response(malformed: MalformedQuery) -> bytes:
-    """Builds a header-only error response to a malformed or unsupported query."""
-    flags = malformed.message[2] << 8 | malformed.message[3]
-    echoed = flags & (_RD | 0xF << _OPCODE_SHIFT)
-    query_id = malformed.message[0] << 8 | malformed.message[1]
-    return _HEAD.pack(query_id, _QR | echoed | malformed.rcode, 0, 0, 0, 0)
+def read_outline(message: bytes) -> tuple[Query, int]:
+    """Returns what a response needs from a message with a complete header, and its EDNS version.
+
+    It reads as far as it can, and skips the data of records. Even an error response must have the
+    question and an OPT record, or the client concludes that EDNS is unsupported (RFC 6891, 7).
+    """
+    query_id, flags, questions, answers, authority, additional = _HEAD.unpack_from(message)
+    # In an update, the first section names a zone instead, which a response may omit.
+    has_question = questions == 1 and (flags & _OPCODE) >> _OPCODE_SHIFT != Opcode.UPDATE
+    name = question = b""
+    edns = edns_ttl = 0
+    parser = dns.wire.Parser(message, _HEAD_BYTES)
+    with suppress(dns.exception.DNSException):
+        for _ in range(questions):
+            owner, type_and_class = parser.get_name(), parser.get_bytes(4)
+            if has_question:
+                name = owner.to_wire() or b""
+                question = name + type_and_class
+        for index in range(answers + authority + additional):
+            parser.get_name()
+            kind, payload_bytes, ttl = parser.get_struct("!HHL")
+            if kind == _OPT and index >= answers + authority:
+                edns, edns_ttl = max(payload_bytes, UDP_BYTES_PLAIN), ttl
+                break
+            parser.get_counted_bytes(2)
+    echoed = flags & (_ECHOED_FLAGS | _OPCODE)
+    query = Query(query_id, echoed, question, len(name), edns, bool(edns_ttl & _DO))
+    return query, edns_ttl >> 16 & 0xFF
 
 
 def error_response(query: Query, rcode: Rcode) -> bytes:
     """Builds a non-authoritative error response without records."""
     flags = _QR | query.flags | rcode & 15
-    head = _HEAD.pack(query.id, flags, 1, 0, 0, int(query.edns > 0))
+    head = _HEAD.pack(query.id, flags, 1 if query.question else 0, 0, 0, 1 if query.edns else 0)
     return head + query.question + _opt_record(query, rcode)
 
 
@@ -181,7 +201,7 @@ def _opt_record(query: Query, rcode: int) -> bytes:
     if not query.edns:
         return b""
     # In an OPT record, the TTL field holds the upper rcode bits, the version and the flags.
-    ttl = rcode >> 4 << 24 | (0x8000 if query.wants_dnssec else 0)
+    ttl = rcode >> 4 << 24 | (_DO if query.wants_dnssec else 0)
     return b"\0" + _pack_fixed(_OPT, QUERY_BYTES_MAX, ttl, 0)
 
 

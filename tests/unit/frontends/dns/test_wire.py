@@ -7,6 +7,7 @@ import struct
 import dns.flags
 import dns.message
 import dns.rcode
+import dns.tsig
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -145,6 +146,57 @@ def test_unknown_edns_version() -> None:
     desk.send(query(use_edns=0))  # this cached response must not be used for the next query
     response = dns.message.from_wire(desk.send(query(use_edns=1)) or b"")
     assert (response.rcode(), response.edns, response.answer) == (dns.rcode.BADVERS, 0, [])
+
+
+def faulty_queries(**how: object) -> dict[str, tuple[bytes, str]]:
+    """Returns queries that have a valid question, with the response code for each."""
+    message = query(**how)
+    signed = dns.message.from_wire(message)
+    signed.use_tsig(dns.tsig.Key("key", b"secret"))
+    return {
+        "notify": (message[:2] + b"\x20" + message[3:], "NOTIMP"),
+        "trailing byte": (message + b"x", "FORMERR"),
+        "signed": (signed.to_wire(), "NOTAUTH"),
+        "other zone": (query("example.org", **how), "REFUSED"),
+    }
+
+
+def faulty_edns_queries() -> dict[str, tuple[bytes, str]]:
+    message = query(use_edns=0, want_dnssec=True)
+    start, opt = message[:-11], message[-11:]
+    cut_option = b"\0\3\xff\0\0"
+    return {
+        **faulty_queries(use_edns=0, want_dnssec=True),
+        "two OPT records": (start[:11] + b"\2" + start[12:] + opt + opt, "FORMERR"),
+        "OPT record with a name": (start + b"\1a" + opt, "FORMERR"),
+        "truncated option": (message[:-2] + cut_option, "FORMERR"),
+        "missing options": (message[:-2] + b"\0\4", "FORMERR"),
+        "later version": (start + opt[:6] + b"\1" + opt[7:-2] + cut_option, "BADVERS"),
+    }
+
+
+@pytest.mark.parametrize("fault", faulty_edns_queries())
+def test_an_error_response_has_the_question_and_an_opt_record(fault: str) -> None:
+    message, rcode = faulty_edns_queries()[fault]
+    response = dns.message.from_wire(ResponderHarness(many(1)).send(message) or b"")
+    assert dns.rcode.to_text(response.rcode()) == rcode
+    assert response.question == dns.message.from_wire(message, question_only=True).question
+    assert (response.edns, response.options) == (0, ())
+    assert response.ednsflags & 0xFFFF == dns.flags.DO
+
+
+@pytest.mark.parametrize("fault", faulty_queries())
+def test_an_error_response_has_no_opt_record_without_edns(fault: str) -> None:
+    message, rcode = faulty_queries()[fault]
+    response = dns.message.from_wire(ResponderHarness(many(1)).send(message) or b"")
+    assert (dns.rcode.to_text(response.rcode()), response.edns) == (rcode, -1)
+
+
+def test_a_query_without_a_question_gets_an_opt_record() -> None:
+    message = dns.message.Message()
+    message.use_edns(0)
+    response = dns.message.from_wire(ResponderHarness(many(1)).send(message.to_wire()) or b"")
+    assert (response.rcode(), response.question, response.edns) == (dns.rcode.FORMERR, [], 0)
 
 
 def test_tsig_signed_query() -> None:
