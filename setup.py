@@ -26,6 +26,7 @@ from setuptools.errors import CompileError
 COMPILED = {
     "raft": "*",
     "kvstore/base": "audit_notes bounded_cache faults memory protobuf_wire result_meter timestamps",
+    "kvstore/base/network": "datagrams",
     "kvstore/base/parsing": "fast_json",
     "kvstore/store/storage": "fault_points",
     "kvstore/store/storage/lmdb": "txn checksummed commit_guard commit_pages page_checksums "

@@ -7,13 +7,13 @@ Between slices, datagrams wait in the kernel's queue, which drops and counts any
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import socket
 from functools import partial
 from time import perf_counter
 from typing import Any
 
+from kvstore.base.network.datagrams import Ancillary, DatagramSocket
 from kvstore.frontends.dns.limits import QUERY_BYTES_MAX, UDP_BATCH_MAX
 from kvstore.frontends.dns.metrics import DnsCounters
 from kvstore.frontends.dns.name_sources import Deferred
@@ -21,8 +21,6 @@ from kvstore.frontends.dns.responder import Responder
 from kvstore.frontends.dns.time_budget import Scheduler
 
 _LOG = logging.getLogger(__name__)
-_ANCILLARY_BYTES = 128
-_WILDCARDS = ("0.0.0.0", "::")
 
 
 class UdpEndpoint:
@@ -37,12 +35,9 @@ class UdpEndpoint:
         self._counts = counts
         self._paused = False
         self._loop = asyncio.get_running_loop()
-        self._is_wildcard = bound.getsockname()[0] in _WILDCARDS
+        self._datagrams = DatagramSocket(bound)
 
     def start(self) -> None:
-        self.socket.setblocking(False)
-        if self._is_wildcard:
-            _enable_pktinfo(self.socket)
         self._loop.add_reader(self.socket, self._readable)
 
     def stop(self) -> None:
@@ -71,18 +66,12 @@ class UdpEndpoint:
     def _process_batch(self, deadline: float) -> bool:
         """Answers a few datagrams and then sends the responses together, which wakes a busy client
         less often. Returns False if there are no more."""
-        ancillary: list[Any] = []
-        responses: list[tuple[bytes, list[Any], Any, float]] = []
+        responses: list[tuple[bytes, Ancillary, Any, float]] = []
         has_more = True
         read_at = perf_counter()
         for _ in range(UDP_BATCH_MAX):
             try:
-                if self._is_wildcard:
-                    # The response must come from the address that received the query.
-                    received = self.socket.recvmsg(QUERY_BYTES_MAX, _ANCILLARY_BYTES)
-                    message, ancillary, sender = received[0], received[1], received[3]
-                else:
-                    message, sender = self.socket.recvfrom(QUERY_BYTES_MAX)
+                message, ancillary, sender = self._datagrams.receive(QUERY_BYTES_MAX)
             except OSError:
                 has_more = False
                 break
@@ -104,20 +93,17 @@ class UdpEndpoint:
             observe(perf_counter() - read_at)
         return has_more
 
-    def _send(self, response: bytes, ancillary: list[Any], sender: Any) -> None:
+    def _send(self, response: bytes, ancillary: Ancillary, sender: Any) -> None:
         try:
-            if ancillary:
-                self.socket.sendmsg([response], ancillary, 0, sender)
-            else:
-                self.socket.sendto(response, sender)
+            self._datagrams.send(response, ancillary, sender)
         except OSError:
             self._counts.drops["send"] += 1
 
-    def _defer(self, deferred: Deferred, message: bytes, ancillary: list[Any], sender: Any) -> None:
+    def _defer(self, deferred: Deferred, message: bytes, ancillary: Ancillary, sender: Any) -> None:
         retry = partial(self._retry, message, ancillary, sender)
         self._responder.when_loaded(deferred, retry)
 
-    def _retry(self, message: bytes, ancillary: list[Any], sender: Any) -> None:
+    def _retry(self, message: bytes, ancillary: Ancillary, sender: Any) -> None:
         if self.socket.fileno() < 0:
             return
         response = self._responder.respond(message, udp=True, client=sender[0])
@@ -125,13 +111,3 @@ class UdpEndpoint:
             self._send(response, ancillary, sender)
         elif response is not None:
             self._defer(response, message, ancillary, sender)
-
-
-def _enable_pktinfo(bound: socket.socket) -> None:
-    """Enables packet info, so that each datagram's destination address can be passed to
-    `sendmsg`."""
-    with contextlib.suppress(OSError):
-        if bound.family == socket.AF_INET6:
-            bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
-        else:
-            bound.setsockopt(socket.IPPROTO_IP, socket.IP_PKTINFO, 1)

@@ -6,20 +6,23 @@ import asyncio
 import random
 import socket
 from collections.abc import Coroutine, Sequence
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Any, Final
 
+from dns.rcode import Rcode
+
+from kvstore.base.network.datagrams import Ancillary, DatagramSocket
 from kvstore.base.network.listeners import ConnectionListener
 from kvstore.base.network.name_lookups import resolve_async, try_addresses
 from kvstore.base.tasks import TaskSet
 from kvstore.extensions.consul import limits
+from kvstore.frontends.dns.wire import error_response, read_outline
 from kvstore.server.binding import DnsSockets
 
 Address = tuple[str, int]
 _HEADER_BYTES: Final = 12
 _MESSAGE_BYTES_MAX: Final = 65_535
 _IS_RESPONSE: Final = 0x80
-_SERVFAIL: Final = 2
 
 
 class DnsForwarder:
@@ -37,27 +40,25 @@ class DnsForwarder:
 
     async def serve(self, sockets: DnsSockets) -> None:
         """Runs until canceled, and then closes the sockets."""
-        async with AsyncExitStack() as stack:
+        loop = asyncio.get_running_loop()
+        with ExitStack() as stack:
             stack.callback(ConnectionListener("dns", self._new_connection, sockets.tcp).close)
+            for bound in map(stack.enter_context, sockets.udp):
+                loop.add_reader(bound, self._receive, DatagramSocket(bound))
+                stack.callback(loop.remove_reader, bound)
             try:
-                await asyncio.gather(*map(self._serve_udp, map(stack.enter_context, sockets.udp)))
+                await loop.create_future()
             finally:
                 for task in (*self._queries, *self._connections):
                     task.cancel()
 
-    async def _serve_udp(self, listener: socket.socket) -> None:
-        async def respond(query: bytes, client: Any) -> None:
+    def _receive(self, listener: DatagramSocket) -> None:
+        async def respond(query: bytes, ancillary: Ancillary, client: Any) -> None:
             with suppress(OSError):
-                listener.sendto(await self._resolve(query, over_tcp=False), client)
+                listener.send(await self._resolve(query, over_tcp=False), ancillary, client)
 
-        listener.setblocking(False)
-        while True:
-            with suppress(OSError):
-                received = await asyncio.get_running_loop().sock_recvfrom(
-                    listener, _MESSAGE_BYTES_MAX
-                )
-                _start(respond(*received), self._queries)
-            await asyncio.sleep(0)  # receiving does not yield while queries are queued
+        with suppress(OSError):
+            _start(respond(*listener.receive(_MESSAGE_BYTES_MAX)), self._queries)
 
     def _new_connection(self) -> asyncio.Protocol:
         return asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._accept)
@@ -90,13 +91,13 @@ class DnsForwarder:
                 )
                 for task in done:
                     member, response = pending.pop(task), task.result()
-                    if len(response) >= _HEADER_BYTES and response[3] & 0xF != _SERVFAIL:
+                    if len(response) >= _HEADER_BYTES and response[3] & 0xF != Rcode.SERVFAIL:
                         self.prefer(member)
                         return response
         finally:
             for task in pending:
                 task.cancel()
-        return query[:2] + bytes((query[2] | _IS_RESPONSE, _SERVFAIL)) + query[4:]
+        return error_response(read_outline(query)[0], Rcode.SERVFAIL)
 
 
 def _start(work: Coroutine[Any, Any, None], tasks: TaskSet) -> bool:
