@@ -257,6 +257,7 @@ class BackupSource(BackupFile):
                 s3_sse_kms_key_id=self.s3_sse_kms_key_id,
                 key_file=self.encryption_key_file,
                 key_flag=_KEY_FLAG,
+                warn=warn,
             )
 
     def _selection(self) -> tuple[list[Manifest], int | None, str, str]:

@@ -57,17 +57,18 @@ def open_destination(
     s3_sse_kms_key_id: str = "",
     key_file: str = "",
     key_flag: str = "backup-encryption-key-file",
+    warn: Callable[[str], None] = _LOG.warning,
 ) -> Destination:
     """Opens a directory or s3://BUCKET/PREFIX without accessing it. Raises BackupError.
 
     The key file is checked now and read again for each backup, so keys can be rotated. `key_flag`
-    is its name in error messages.
+    is its name in error messages. `warn` is called if a deletion frees no space.
     """
     objects: ObjectStore
     if location.startswith("s3://"):
         from kvstore.extensions.backups.s3 import S3Store
 
-        objects = S3Store(location, s3_endpoint, s3_sse, s3_sse_kms_key_id)
+        objects = S3Store(location, s3_endpoint, s3_sse, s3_sse_kms_key_id, warn)
     elif is_url(location) or location.startswith("s3:") or not location:
         # A URL may contain credentials.
         shown = location.partition(":")[0] + ":..." if {"@", "?"} & set(location) else location

@@ -53,6 +53,7 @@ def run_job(request: dict[str, Any], source: BufferedReader) -> object:
         s3_sse=settings.get("s3_sse", ""),
         s3_sse_kms_key_id=settings.get("s3_sse_kms_key_id", ""),
         key_file=settings["encryption_key_file"],
+        warn=_warnings.append,
     )
     if request["operation"] == "check":
         return check_latest(

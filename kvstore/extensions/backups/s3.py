@@ -5,10 +5,11 @@ from __future__ import annotations
 import base64
 import hashlib
 import os
+import posixpath
 import re
 import time
-from collections.abc import Generator, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Generator, Iterable
+from contextlib import AbstractContextManager, closing, suppress
 from functools import cached_property
 from itertools import chain
 from typing import Any, Final
@@ -19,17 +20,15 @@ from kvstore.extensions.backups.objects import (
     MAX_READERS,
     BackupError,
     MissingObjectError,
-    UnavailableObjectError,
-    UnreadableObjectError,
     split_stream,
 )
 
 try:
     import botocore.session
     from botocore.config import Config
-    from botocore.exceptions import BotoCoreError, ClientError, NoCredentialsError, SSLError
-    from botocore.parsers import ResponseParserError
-    from urllib3.exceptions import HTTPError
+    from botocore.exceptions import BotoCoreError, ClientError
+
+    from kvstore.extensions.backups.s3_errors import TRANSFER_ERRORS, converted_errors
 except ImportError:
     raise BackupError(missing_extra("an S3 destination", "s3")) from None
 
@@ -43,29 +42,25 @@ _BACKOFF_S: Final = 0.5
 _READ_BYTES: Final = 64 << 10
 """A download that is interrupted loses at most this much."""
 _SSE_ALGORITHMS: Final = ("AES256", "aws:kms", "aws:kms:dsse")
-_TRANSFER_ERRORS: Final = (BotoCoreError, HTTPError, OSError)
-_OUTAGES: Final = (429, 502, 503, 504)
-_DENIALS: Final = ("AccessDenied", "InvalidObjectState", "KMS.DisabledException")
-"""The errors that concern only one object. Any other may be an outage."""
-_CREDENTIALS: Final = "check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AWS_PROFILE"
 _NOT_S3: Final = "the response is not from an S3 server"
-_REMEDIES: Final = {
-    "NoSuchBucket": "create the bucket or correct its name",
-    "AccessDenied": "check the credentials and the bucket's policy",
-    "InvalidAccessKeyId": _CREDENTIALS,
-    "SignatureDoesNotMatch": _CREDENTIALS,
-}
+_NAME: Final = r"[A-Za-z0-9._-]{1,255}"
+_ACCESS_POINT: Final = (
+    rf"arn:[a-z-]+:s3(?:-outposts)?:[a-z0-9-]*:\d{{12}}:(?:outpost[/:]{_NAME}[/:])?"
+    rf"accesspoint[/:]{_NAME}"
+)
+_URL: Final = re.compile(rf"s3://(?P<bucket>{_ACCESS_POINT}|{_NAME})(?P<prefix>/.*)?", re.DOTALL)
+_DIRECTORY_BUCKET_SUFFIXES: Final = ("--x-s3", "--xa-s3")
+"""AWS reserves these for the names of directory buckets and of their access points."""
 
 
 class S3Store:
     """An `ObjectStore`. Credentials and the region come from the standard AWS sources."""
 
-    def __init__(self, url: str, endpoint: str = "", sse: str = "", kms_key_id: str = "") -> None:
-        self._url = url
-        self._endpoint = endpoint
-        self._bucket, _, prefix = url.removeprefix("s3://").partition("/")
-        self._prefix = prefix.strip("/") + "/" if prefix.strip("/") else ""
-        if not re.fullmatch(r"[A-Za-z0-9._-]{1,255}", self._bucket):
+    def __init__(
+        self, url: str, endpoint: str, sse: str, kms_key_id: str, warn: Callable[[str], None]
+    ) -> None:
+        match = _URL.fullmatch(url)
+        if match is None:
             # The value is not shown, because it may contain credentials.
             raise BackupError(
                 "invalid bucket name in the backup destination; specify s3://BUCKET/PREFIX, "
@@ -86,6 +81,11 @@ class S3Store:
                 "a KMS key ID is set, but S3 server-side encryption does not use KMS; set it to "
                 "aws:kms, or remove the key ID"
             )
+        self._url = url
+        self._endpoint = endpoint
+        self._warn = warn
+        self._bucket = match["bucket"]
+        self._prefix = _as_prefix(match["prefix"] or "")
         headers = {"ServerSideEncryption": sse, "SSEKMSKeyId": kms_key_id}
         self._sse = {name: value for name, value in headers.items() if value}
 
@@ -97,7 +97,7 @@ class S3Store:
             read_timeout=_READ_TIMEOUT_S,
             max_pool_connections=MAX_READERS,
             retries={"mode": "standard", "total_max_attempts": _ATTEMPTS},
-            # Many S3-compatible servers lack the newer checksums, but all accept Content-MD5.
+            # Many S3-compatible servers lack the newer checksums, but accept Content-MD5.
             request_checksum_calculation="when_required",
             response_checksum_validation="when_required",
         )
@@ -112,7 +112,7 @@ class S3Store:
         first = next(parts)
         with self._errors(f"write {name} to"):
             if len(first) < _PART_BYTES:
-                self._client.put_object(**self._key(name), **self._sse, **_body(first))
+                self._client.put_object(**self._key(name), **self._sse, **self._body(first))
                 return
             upload = self._key(name)
             created = self._client.create_multipart_upload(**upload, **self._sse)
@@ -122,13 +122,22 @@ class S3Store:
             try:
                 uploaded = []
                 for number, part in enumerate(chain([first], parts), 1):
-                    response = self._client.upload_part(**upload, PartNumber=number, **_body(part))
+                    response = self._client.upload_part(
+                        **upload, PartNumber=number, **self._body(part)
+                    )
                     uploaded.append({"PartNumber": number, "ETag": response["ETag"]})
                 self._complete(name, upload, uploaded)
             except BaseException:
                 with suppress(BotoCoreError, ClientError):
                     self._client.abort_multipart_upload(**upload)
                 raise
+
+    def _body(self, data: bytes) -> dict[str, object]:
+        """Buckets with Object Lock require Content-MD5, and directory buckets reject it."""
+        if self._bucket.endswith(_DIRECTORY_BUCKET_SUFFIXES):
+            return {"Body": data}
+        digest = hashlib.md5(data, usedforsecurity=False).digest()
+        return {"Body": data, "ContentMD5": base64.b64encode(digest).decode()}
 
     def _complete(self, name: str, upload: dict[str, str], parts: list[dict[str, Any]]) -> None:
         try:
@@ -141,7 +150,7 @@ class S3Store:
     def get(self, name: str) -> Generator[bytes]:
         """Resumes an interrupted download, because botocore retries only until the body starts."""
         position = failures = 0
-        with self._errors(f"read {name} from", UnreadableObjectError):
+        with self._errors(f"read {name} from"):
             while True:
                 rest = {"Range": f"bytes={position}-"} if position else {}
                 response = self._client.get_object(**self._key(name), **rest)
@@ -151,18 +160,38 @@ class S3Store:
                             position, failures = position + len(chunk), 0
                             yield chunk
                     return
-                except _TRANSFER_ERRORS:
+                except TRANSFER_ERRORS:
                     failures += 1
                     if failures >= _ATTEMPTS:
                         raise
                 time.sleep(_BACKOFF_S * (failures - 1))
 
     def names(self) -> list[str]:
-        return [name for name, _ in self._list("list_objects_v2", "Contents")]
+        return [name for name, _ in self._list("list_objects_v2", ("Contents",))]
 
     def delete(self, name: str) -> None:
         with suppress(MissingObjectError), self._errors(f"delete {name} from"):
-            self._client.delete_object(**self._key(name))
+            if self._client.delete_object(**self._key(name)).get("DeleteMarker"):
+                self._delete_versions(name)
+
+    def _delete_versions(self, name: str) -> None:
+        """Frees the space of an object that a versioned bucket has only hidden.
+
+        A policy or Object Lock may forbid that on purpose, so a failure is not an error. The delete
+        markers go last, because the object would otherwise reappear.
+        """
+        try:
+            versions = self._list("list_object_versions", ("Versions", "DeleteMarkers"), name)
+            for each, entry in versions:
+                if each == name:
+                    with suppress(MissingObjectError), self._errors("delete a version from"):
+                        self._client.delete_object(**self._key(name), VersionId=entry["VersionId"])
+        except BackupError as error:
+            self._warn(
+                f"{name} is deleted, but still takes space in the versioned bucket: {error}; allow "
+                "s3:ListBucketVersions and s3:DeleteObjectVersion, or let a lifecycle rule expire "
+                "noncurrent versions"
+            )
 
     def unfinished(self) -> list[str]:
         return [name for name, _ in self._uploads()]
@@ -177,56 +206,47 @@ class S3Store:
 
     def _uploads(self) -> list[tuple[str, Any]]:
         try:
-            return self._list("list_multipart_uploads", "Uploads")
+            return self._list("list_multipart_uploads", ("Uploads",))
         except MissingObjectError:  # rclone's response until the bucket's first multipart upload
             return []
 
     def _key(self, name: str) -> dict[str, str]:
         return {"Bucket": self._bucket, "Key": self._prefix + name}
 
-    def _list(self, operation: str, field: str) -> list[tuple[str, Any]]:
+    def _list(
+        self, operation: str, fields: tuple[str, ...], start: str = ""
+    ) -> list[tuple[str, Any]]:
+        """Returns the entries whose names begin with `start`, with their names, field by field."""
+        entries = self._list_prefix(operation, fields, self._prefix + start)
+        cleaned = _as_prefix(posixpath.normpath(f"/{self._prefix}"))
+        if not entries and cleaned != self._prefix:
+            # Servers that store keys as paths resolve `//`, `.` and `..` in keys, but some do not
+            # in a prefix. Any other server reports these names as missing when they are read.
+            with suppress(BackupError):
+                return self._list_prefix(operation, fields, cleaned + start)
+        return entries
+
+    def _list_prefix(
+        self, operation: str, fields: tuple[str, ...], prefix: str
+    ) -> list[tuple[str, Any]]:
         with self._errors("list"):
             paginator = self._client.get_paginator(operation)
-            pages = list(
-                paginator.paginate(Bucket=self._bucket, Prefix=self._prefix, Delimiter="/")
-            )
-            if field == "Contents" and pages[0].keys() == {"ResponseMetadata"}:
+            pages = list(paginator.paginate(Bucket=self._bucket, Prefix=prefix, Delimiter="/"))
+            if "Contents" in fields and pages[0].keys() == {"ResponseMetadata"}:
                 raise ValueError(_NOT_S3)
             return [
-                (entry["Key"].removeprefix(self._prefix), entry)
+                (posixpath.basename(entry["Key"]), entry)
+                for field in fields
                 for page in pages
                 for entry in page.get(field, ())
             ]
 
-    @contextmanager
-    def _errors(self, action: str, kind: type[BackupError] = BackupError) -> Iterator[None]:
-        """Converts errors. `kind` is for the server's rejections, unless it is overloaded."""
-        failed = f"cannot {action} {self._url}"
-        try:
-            yield
-        except ClientError as error:
-            details = error.response.get("Error", {})
-            code = details.get("Code", "")
-            reason = f"{failed}: {details.get('Message') or 'request failed'} ({code})"
-            if code in ("NoSuchKey", "NoSuchUpload"):
-                raise MissingObjectError(reason) from None
-            remedy = _REMEDIES.get(code, "check the S3 endpoint, the region and the server's log")
-            if code == "AccessDenied" and action.startswith("write"):
-                remedy += ", which may require --backup-s3-sse (--s3-sse for `snapshot save`)"
-            status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
-            if kind is UnreadableObjectError and code not in _DENIALS:
-                kind = UnavailableObjectError
-            raise (BackupError if status in _OUTAGES else kind)(f"{reason}; {remedy}") from None
-        except NoCredentialsError:
-            raise BackupError(f"{failed}: no credentials found; {_CREDENTIALS}") from None
-        except SSLError as error:
-            raise BackupError(
-                f"{failed}: {error}; check the S3 endpoint, or set AWS_CA_BUNDLE for a private CA"
-            ) from None
-        except (*_TRANSFER_ERRORS, ResponseParserError, ValueError) as error:
-            raise BackupError(
-                f"{failed}: {error}; check the S3 endpoint and the AWS settings"
-            ) from None
+    def _errors(self, action: str) -> AbstractContextManager[None]:
+        return converted_errors(action, self._url)
+
+
+def _as_prefix(path: str) -> str:
+    return path.strip("/") + "/" if path.strip("/") else ""
 
 
 def _is_http_url(text: str) -> bool:
@@ -236,8 +256,3 @@ def _is_http_url(text: str) -> bool:
     except ValueError:
         return False
     return url.scheme in ("http", "https") and has_address and "@" not in url.netloc
-
-
-def _body(data: bytes) -> dict[str, object]:
-    digest = hashlib.md5(data, usedforsecurity=False).digest()
-    return {"Body": data, "ContentMD5": base64.b64encode(digest).decode()}

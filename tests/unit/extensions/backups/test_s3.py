@@ -76,6 +76,63 @@ def test_an_encrypted_multipart_backup_round_trips(server, large, tmp_path) -> N
         read_backup(destination, stored)
 
 
+@pytest.mark.parametrize("prefix", ["empty//segment", "dot/./segment", "two/dots/../segment"])
+def test_a_prefix_that_is_not_a_clean_path(server, tmp_path, prefix) -> None:
+    destination = opened(server, prefix)
+    stored = destination.store(write_snapshot(tmp_path / "db"), cluster_id=1, time=NOON)
+    assert destination.backups() == [stored]
+    destination.delete(stored)
+    assert leftovers(server, prefix.partition("/")[0]) == []
+
+
+def create_versioned_bucket(server: S3Server, name: str) -> None:
+    server.client.create_bucket(Bucket=name)
+    server.client.put_bucket_versioning(Bucket=name, VersioningConfiguration={"Status": "Enabled"})
+
+
+def versions(server: S3Server, bucket: str, field: str = "Versions") -> list[str]:
+    return [
+        each["Key"] for each in server.client.list_object_versions(Bucket=bucket).get(field, ())
+    ]
+
+
+@pytest.mark.parametrize("server", ["weed"], indirect=True)  # rclone has no versions.
+def test_deleting_frees_the_space_in_a_versioned_bucket(server, tmp_path) -> None:
+    create_versioned_bucket(server, "versioned")
+    destination = open_destination("s3://versioned/a", s3_endpoint=server.endpoint)
+    file = write_snapshot(tmp_path / "db")
+    expired, hidden = (destination.store(file, cluster_id=1, time=NOON + n) for n in (0, 1))
+    # A retried upload leaves a second version, and another object's key starts with this one.
+    for key in (f"a/{expired.file_name}", f"a/{expired.file_name}.copy"):
+        server.client.put_object(Bucket="versioned", Key=key, Body=b"data")
+    by_mistake = [f"a/{hidden.file_name}", f"a/{hidden.name}.json"]
+    for key in by_mistake:
+        server.client.delete_object(Bucket="versioned", Key=key)
+    destination.delete(expired)
+    assert versions(server, "versioned") == [f"a/{expired.file_name}.copy", *by_mistake]
+    destination.remove_incomplete(cluster_id=1, before=NOON + 2)
+    assert set(by_mistake) <= set(versions(server, "versioned"))
+    assert versions(server, "versioned", "DeleteMarkers") == by_mistake
+
+
+@pytest.mark.parametrize("server", ["weed"], indirect=True)
+@pytest.mark.parametrize("denied", ["versions", "versionId"])
+def test_versions_that_may_not_be_deleted_stay_hidden(server, tmp_path, denied) -> None:
+    bucket, warnings = f"no-{denied.lower()}", []
+    create_versioned_bucket(server, bucket)
+    with s3_proxy(server) as proxy:
+        proxy.reject = lambda request: 403 if f"?{denied}" in request.path else 0
+        destination = open_destination(
+            f"s3://{bucket}", s3_endpoint=proxy.endpoint, warn=warnings.append
+        )
+        destination.delete(
+            destination.store(write_snapshot(tmp_path / "db"), cluster_id=1, time=NOON)
+        )
+        assert destination.backups() == []
+    assert len(versions(server, bucket)) == len(warnings) == 2
+    assert "allow s3:ListBucketVersions and s3:DeleteObjectVersion" in warnings[0]
+
+
 def test_a_canceled_upload_leaves_nothing(server, large) -> None:
     calls = iter(range(12))
 
