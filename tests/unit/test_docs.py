@@ -96,7 +96,7 @@ FOREIGN_CLASSES = {
 }
 FOREIGN_FLAGS = {
     *("--force-reinstall", "--no-deps"),  # pip
-    *("--reset-then-reuse-values", "--reuse-values"),  # Helm
+    *("--reset-then-reuse-values", "--reuse-values", "--wait-for-jobs"),  # Helm
     "--go-grpc",  # protoc's --go-grpc_out
     "--enable-native-access",  # Java
     "--workload",

@@ -383,7 +383,7 @@ def test_every_pod_is_admitted_at_the_restricted_level(port: int, tmp_path: Path
     job = release.get("jobs", "kvstore-restore-2", "batch")["spec"]["template"]["spec"]
     path = "/api/v1/namespaces/everything/pods?dryRun=All"
     jobs = [each for each in render({**EVERYTHING, "restore": {}}) if each["kind"] == "Job"]
-    assert len(jobs) == 3
+    assert len(jobs) == 4
     for spec in (member, agent, job, *(each["spec"]["template"]["spec"] for each in jobs)):
         status, body = release.api.request("POST", path, {"metadata": {"name": "p"}, "spec": spec})
         assert status == 201, body
@@ -780,14 +780,17 @@ def test_every_api_and_operation_with_authentication(port: int, tmp_path: Path) 
     def target(api: str, protocol: str = "TCP") -> int:
         """Stands in for kube-proxy."""
         pod = release.get("statefulsets", "kvstore", "apps")["spec"]["template"]["spec"]
-        (number,) = (
-            each["containerPort"]
-            for exposed in release.get("services", f"kvstore-{api}")["spec"]["ports"]
+        numbers = {
+            each["name"]: each["containerPort"]
             for each in pod["containers"][0]["ports"]
-            if each["name"] == exposed["targetPort"]
-            and each["protocol"] == exposed["protocol"] == protocol
+            if each["protocol"] == protocol
+        }
+        (name_or_number,) = (
+            each["targetPort"]
+            for each in release.get("services", f"kvstore-{api}")["spec"]["ports"]
+            if each["protocol"] == protocol
         )
-        return release.ports["kvstore-0", number]
+        return release.ports["kvstore-0", numbers.get(name_or_number, name_or_number)]
 
     with Members(release) as members:
         members.apply_with_hook(values, "kvstore-0")

@@ -30,10 +30,12 @@ CHART = ROOT / "deploy" / "helm" / "kvstore"
 _PORTS = (2379, 2380, 2381, 8600, 8500, 8761, 2181)
 
 
-def helm(*arguments: str, values: dict[str, Any], fails: bool = False) -> str:
+def helm(
+    *arguments: str, values: dict[str, Any], fails: bool = False, program: str = "helm"
+) -> str:
     """Returns standard output, or standard error if the command is expected to fail."""
     done = subprocess.run(
-        [require("helm"), *arguments, "--values=-"],
+        [require(program), *arguments, "--values=-"],
         input=json.dumps({"image": {"repository": "kvstore"}, **values}),
         capture_output=True,
         text=True,
@@ -63,7 +65,9 @@ def _hook_events(resource: Any) -> str:
 class Release:
     """The release `kvstore` in a new namespace with the restricted Pod Security level."""
 
-    def __init__(self, port: int, namespace: str, directory: Path) -> None:
+    def __init__(self, port: int, namespace: str, directory: Path, program: str = "helm") -> None:
+        """`program` is `helm3` for Helm 3."""
+        self._program = program
         self.api, self.namespace, self.directory = Api(port), namespace, directory
         self._server = f"https://127.0.0.1:{port}"
         config = write_kubeconfig(directory / "kubeconfig", self._server, "secret")
@@ -94,7 +98,9 @@ class Release:
         arguments = ("upgrade", "--install", "kvstore", str(chart), "--timeout=3m", *self._flags)
         failures = ""
         with ThreadPoolExecutor() as pool:
-            applied = pool.submit(helm, *arguments, *flags, values=values, fails=fails)
+            applied = pool.submit(
+                helm, *arguments, *flags, values=values, fails=fails, program=self._program
+            )
             while not applied.done():
                 for job in filter(_hook_events, self._pending_jobs()):
                     is_auth = job["metadata"]["name"] == "kvstore-auth"
@@ -170,8 +176,14 @@ class Release:
         self.set_status("statefulsets", "kvstore", "apps", replicas=1, readyReplicas=1)
         assert self._run_job(self.bootstrap_job()) == ""
 
+    def run_dns_jobs(self) -> None:
+        """Runs the Job that sets the ports of the Service for DNS, if it has not run yet."""
+        for job in self._pending_jobs():
+            if job["metadata"]["labels"].get("app.kubernetes.io/component") == "dns":
+                assert self._run_job(job) == ""
+
     def uninstall(self) -> None:
-        subprocess.check_output([require("helm"), "uninstall", "kvstore", *self._flags])
+        subprocess.check_output([require(self._program), "uninstall", "kvstore", *self._flags])
 
     def path(self, plural: str, name: str = "", group: str = "") -> str:
         start = f"/apis/{group}/v1" if group else "/api/v1"

@@ -99,11 +99,9 @@ spec:
         - {name: client, containerPort: 2379}
         - {name: peer, containerPort: 2380}
         - {name: metrics, containerPort: 2381}
-        {{- range $api, $port := include "kvstore.apis" . | fromYaml }}
+        {{- /* DNS would need two entries with one number, which a client-side patch merges into one. */}}
+        {{- range $api, $port := omit (include "kvstore.apis" . | fromYaml) "dns" }}
         - {name: {{ $api }}, containerPort: {{ $port }}}
-        {{- if eq $api "dns" }}
-        - {name: dns-udp, containerPort: {{ $port }}, protocol: UDP}
-        {{- end }}
         {{- end }}
       # Allows ten minutes to open a large database.
       startupProbe:

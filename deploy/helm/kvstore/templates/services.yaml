@@ -11,25 +11,39 @@ spec:
   ports:
     - {name: client, port: 2379}
     - {name: peer, port: 2380}
-{{- range $api := prepend (include "kvstore.apis" . | fromYaml | keys | sortAlpha) "client" }}
+{{- $apis := include "kvstore.apis" . | fromYaml }}
+{{- range $api := prepend (keys $apis | sortAlpha) "client" }}
 {{- $isClient := eq $api "client" }}
 {{- $service := $isClient | ternary $.Values.service (get $.Values $api | default dict).service }}
 {{- $port := pick $service "nodePort" | merge (dict "name" $api "port" ($service.port | default 2379)) }}
-{{- if not $isClient }}
+{{- $ports := list $port }}
+{{- if eq $api "dns" }}
+{{- $port = merge (dict "protocol" "TCP" "targetPort" $apis.dns) $port }}
+{{- $ports = list $port (merge (dict "name" "dns-udp" "protocol" "UDP") $port) }}
+{{- else if not $isClient }}
 {{- $_ := set $port "targetPort" $api }}
 {{- end }}
+{{- $spec := pick $service "type" "externalTrafficPolicy" "loadBalancerClass" "loadBalancerSourceRanges" | merge (dict "ports" $ports) }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
   {{- include "kvstore.metadata" (list $ ($isClient | ternary "" (print "-" $api)) $service) | nindent 2 }}
 spec:
-  {{- pick $service "type" "externalTrafficPolicy" "loadBalancerClass" "loadBalancerSourceRanges" | toYaml | nindent 2 }}
+  {{- toYaml $spec | nindent 2 }}
   selector:
     {{- include "kvstore.selector" (list $ "member") | nindent 4 }}
-  ports:
-    - {{ toJson $port }}
-    {{- if eq $api "dns" }}
-    - {{ merge (dict "name" "dns-udp" "targetPort" "dns-udp" "protocol" "UDP") $port | toJson }}
-    {{- end }}
+{{- if eq $api "dns" }}
+{{- /*
+The Job runs again whenever the Service's spec changes. It is not a hook, because with --wait that would run only after
+all members have been replaced.
+*/}}
+{{- $name := print (include "kvstore.name" $) "-dns" }}
+{{- include "kvstore.apiJob" (list $ (dict
+  "component" "dns"
+  "script" "files/set_dns_ports.py"
+  "settings" (dict "namespace" $.Release.Namespace "name" $name "spec" $spec)
+  "rules" (list (dict "apiGroups" (list "") "resources" (list "services") "resourceNames" (list $name) "verbs" (list "get" "update")))
+)) }}
+{{- end }}
 {{- end }}
