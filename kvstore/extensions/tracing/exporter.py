@@ -282,7 +282,8 @@ def decode_response(response: bytes) -> tuple[int, str]:
 def _field[T](message: bytes, number: int, default: T) -> T:
     """Returns the value of a field that has the type of `default`."""
     value = default
-    for each in UnknownFieldSet(Empty.FromString(message)):
+    fields: Any = UnknownFieldSet(Empty.FromString(message))  # Its type stub omits iteration.
+    for each in fields:
         if each.field_number == number and isinstance(each.data, type(default)):
             value = each.data
     return value
