@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from kvstore.errors import EtcdError, detach
 from kvstore.frontends.grpc.authentication import LoginNotAppliedError
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.frontends.grpc.sessions import Sessions
 from kvstore.frontends.grpc.user_limits import UserLimits
 from kvstore.frontends.http.authentication import HttpAuthenticator, LoginCache
 from kvstore.registry import authorization
@@ -47,6 +48,7 @@ class AccessApi:
         self._authenticator = api.authenticator
         self._http = HttpAuthenticator(api.authenticator)
         self._logins = LoginCache(self._http, InProcessCalls(api.table))
+        self._sessions = Sessions(member, api.authenticator)
         self.trusted_cas = trusted_cas
         """The CA files against which the member verifies clients and peers."""
         self.http_writes = http_writes
@@ -120,6 +122,15 @@ class AccessApi:
     def holder_of(self, token: str) -> Principal | None:
         """Returns the principal of a long-lived token, or None if it is unknown or has expired."""
         return self._authenticator.holder_of(token)
+
+    def start_session(self, secret: str, holder: Principal) -> Awaitable[str]:
+        """Exchanges a long-lived token for a login token, which `end_session` can end."""
+        return self._sessions.exchange(secret, holder)
+
+    def end_session(self, token: str) -> Awaitable[Principal | None]:
+        """Makes every member reject a login token. Returns its holder, or None if the token is
+        long-lived or already invalid."""
+        return self._sessions.end(token)
 
     # ---- authenticating RPCs ---------------------------------------------------------------
 

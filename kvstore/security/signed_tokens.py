@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -52,7 +53,12 @@ class SignedTokens:
         """Issues a token. Raises VERIFY_ONLY_KEY if only the public key is configured."""
         if self._signing_key is None:
             raise VERIFY_ONLY_KEY
-        claims = {"username": user, "revision": revision, "exp": int(time.time() + self._ttl_s)}
+        claims = {
+            "username": user,
+            "revision": revision,
+            "exp": int(time.time() + self._ttl_s),
+            "jti": secrets.token_urlsafe(9),  # so that a logout ends no login of the same second
+        }
         return str(self._jwt.encode(claims, self._signing_key, algorithm=self._method))
 
     def read(self, token: str) -> Claims:

@@ -43,6 +43,16 @@ def index_of(token: str) -> int | None:
     return None
 
 
+def session_of(token: str) -> str | None:
+    """Returns the ID under which a logout is recorded, or None for a long-lived token.
+
+    It is the hash of a simple token's letters, or of a JWT without its signature, because a
+    signature can have several valid forms.
+    """
+    identity, dot, _ = token.rpartition(".")
+    return digest_of(identity).hex() if dot else None
+
+
 class TokenRecord[T]:
     """A member's record of one token."""
 
@@ -78,6 +88,12 @@ class Tokens[T]:
         self.sweep()
         now_s, user_tokens = self._clock(), self._by_user.setdefault(user, {})
         self._by_digest[digest] = user_tokens[digest] = TokenRecord(digest, index, holder, now_s)
+
+    def discard(self, user: str, session: str) -> None:
+        """Discards the token of a session that has been ended, if this table has it."""
+        digest = bytes.fromhex(session)
+        if self._by_user.get(user, {}).pop(digest, None) is not None:
+            del self._by_digest[digest]
 
     def clear(self) -> None:
         """Discards all tokens."""

@@ -192,10 +192,10 @@ class EventHandlers(HandlerGroup):
         self._access.subscribe(self._on_auth_change)
 
     def _on_auth_change(self) -> None:
-        """Makes idle listeners check their permissions."""
-        if self._grants.record(self._access.state, self._store.revision):
-            for listener in self._listeners:
-                listener.woken.set()
+        """Makes idle listeners check their credentials and permissions."""
+        self._grants.record(self._access.state, self._store.revision)
+        for listener in self._listeners:
+            listener.woken.set()
 
     def stop(self) -> None:
         """Closes all streams, so that their clients fail over to another member."""

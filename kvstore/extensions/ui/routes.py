@@ -297,7 +297,8 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
         "logout",
         "POST",
         "/logout",
-        "Log out by deleting the cookie.",
+        "End the session of the cookie or of the bearer token on every member, and delete the "
+        "cookie. A long-lived token stays valid.",
         schemas.EMPTY,
         is_open=True,
     ),

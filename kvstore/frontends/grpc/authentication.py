@@ -23,6 +23,7 @@ from kvstore.security.tokens import (
     digest_of,
     index_of,
     new_letters,
+    session_of,
 )
 from kvstore.store.member.member import Member
 from kvstore.store.member.users import (
@@ -32,6 +33,7 @@ from kvstore.store.member.users import (
     AuthState,
     Login,
     Principal,
+    TokenSecret,
     alias_of,
 )
 
@@ -105,7 +107,9 @@ class Authenticator:
         self.audit_log: AuditSink | None = None
         """The log of what callers do, if it is enabled."""
         self.signed = signed_tokens(config)
-        self._tokens: Tokens[Principal] = Tokens(config.token_ttl_s or 300.0, member.clock)
+        self.token_ttl_s = config.token_ttl_s or 300.0
+        """How long a simple token stays valid without use."""
+        self._tokens: Tokens[Principal] = Tokens(self.token_ttl_s, member.clock)
         self._stale_index = self.users.last_index
         """Logins up to this index predate this member's start, so their tokens are invalid."""
         self._last: tuple[Mapping[str, str | bytes], TokenRecord[Principal]] | None = None
@@ -146,8 +150,14 @@ class Authenticator:
     def _on_auth_change(self, auth: AuthState, logins: Sequence[Login]) -> None:
         for login in logins:
             if login.index > self._stale_index:
-                holder = Principal(AuthMethod.LOGIN, login.user, login.at)
+                method = AuthMethod.TOKEN if login.is_by_token else AuthMethod.LOGIN
+                holder = Principal(method, login.user, login.at)
                 self._tokens.add(login.user, login.digest, login.index, holder)
+        if auth.logouts is not self.auth.logouts:
+            self._last = None
+            for session in auth.logouts.keys() - self.auth.logouts.keys():
+                self._tokens.discard(auth.logouts[session].user, session)
+            self._verified.clear()
         if auth is not self.auth:
             self.auth = auth
             for subscriber in self.subscribers:
@@ -171,8 +181,11 @@ class Authenticator:
         index = index_of(token or "")
         if index is not None and token is not None:
             entry = self._tokens.find(token)
-            if entry is not None:
+            if entry is not None and entry.holder.method is AuthMethod.LOGIN:
                 self._last = metadata, entry
+                return entry.holder
+            # The login with a long-lived token ends with that token.
+            if entry is not None and self._is_valid(self.auth.secret_used_by(entry.holder)):
                 return entry.holder
             if index > self.users.applied_index and not caught_up:
                 raise LoginNotAppliedError
@@ -253,9 +266,13 @@ class Authenticator:
     def holder_of(self, token: str) -> Principal | None:
         """Returns the principal of a long-lived token, or None if it is unknown or has expired."""
         secret = self.auth.secret_of(digest_of(token))
-        if secret is None or (secret.expires_ms and secret.expires_ms <= self._member.wall_ms()):
+        if secret is None or not self._is_valid(secret):
             return None
         return Principal(AuthMethod.TOKEN, secret.token.user, secret.fingerprint)
+
+    def _is_valid(self, secret: TokenSecret | None) -> bool:
+        """Returns whether the secret of a long-lived token exists and has not expired."""
+        return secret is not None and not 0 < secret.expires_ms <= self._member.wall_ms()
 
     def _from_long_lived_token(self, token: str, caught_up: bool) -> Principal | None:
         """Returns the principal of a long-lived or signed token, or None if it is invalid."""
@@ -267,6 +284,8 @@ class Authenticator:
             return None
         verified = self._verified.get(token)
         if verified is None or verified[1] <= time.time():
+            if session_of(token) in self.auth.logouts:
+                return None
             try:
                 claims = self.signed.read(token)
             except EtcdError as error:

@@ -27,6 +27,7 @@ from kvstore.frontends.grpc.authentication import Authenticator, LoginNotApplied
 from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
 from kvstore.pb import rpc_pb2
 from kvstore.registry.authorization import PRINCIPAL
+from kvstore.security.tokens import index_of
 from kvstore.store.member.users import Principal, UserPermissions
 
 if TYPE_CHECKING:  # every member imports this module at startup
@@ -55,7 +56,9 @@ class _Verified:
         self._acl, self.permissions = acl, permissions
         self.principal: Principal | None = PRINCIPAL.get()
         is_checked = self._auth.enabled or self.principal is not None
-        self._can_expire = is_checked and authenticator.can_expire(self.principal)
+        # A simple token expires when it is idle, even if it stands for a long-lived one.
+        is_simple = index_of(str(caller.metadata.get("authorization", ""))) is not None
+        self._can_expire = is_checked and (is_simple or authenticator.can_expire(self.principal))
 
     def is_valid(self) -> bool:
         """Returns whether it still does, and no user, role or token has changed."""

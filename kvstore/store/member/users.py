@@ -40,9 +40,16 @@ from kvstore.store.statemachine.auth.changes import (
     change_payload,
     normalize_hash,
 )
-from kvstore.store.statemachine.auth.state import ROOT, Permission, Token, User, listed_permissions
+from kvstore.store.statemachine.auth.state import (
+    ROOT,
+    Permission,
+    Token,
+    TokenSecret,
+    User,
+    listed_permissions,
+)
 from kvstore.store.statemachine.command import CommandKind, login_payload
-from kvstore.store.statemachine.features import ACL_TOKENS, AUTH, PRIVATE_DATA, TEAMS
+from kvstore.store.statemachine.features import ACL_TOKENS, AUTH, PRIVATE_DATA, SESSIONS, TEAMS
 from kvstore.store.statemachine.limits import SLICE_VALUES
 from kvstore.store.statemachine.namespaces import DATA_ROOT
 
@@ -59,6 +66,7 @@ __all__ = (
     "Permission",
     "Principal",
     "Token",
+    "TokenSecret",
     "User",
     "UserPermissions",
     "Users",
@@ -177,6 +185,7 @@ class Users:
         if change is AuthChange.ENABLE:
             try:
                 await self._enable_feature(TEAMS)  # The first user's leases need an owner too.
+                await self._enable_feature(SESSIONS)
             except EtcdError as error:
                 detach(error)  # A member is old or down, and `TeamUpkeep` tries again.
         return result.revision
@@ -228,6 +237,18 @@ class Users:
         """
         result = await self._member.write_async(CommandKind.LOGIN, login_payload(user, digest, at))
         return int.from_bytes(result.body)
+
+    async def log_in_with_token(self, holder: Principal, digest: bytes) -> int:
+        """Like `log_in`, for the holder of a long-lived token. Requires the feature `SESSIONS`."""
+        payload = login_payload(holder.user, digest, holder.at)
+        result = await self._member.write_async(CommandKind.TOKEN_LOGIN, payload)
+        return int.from_bytes(result.body)
+
+    async def log_out(self, session: str, user: str, expires_ms: int, now_ms: int) -> None:
+        """Records a logout. Raises FAILED_PRECONDITION until all members support that."""
+        await self._enable_feature(SESSIONS)
+        request = msgpack.packb([session, user, expires_ms, now_ms])
+        await self.change(AuthChange.LOG_OUT, request, MEMBER)
 
     def permissions(
         self, principal: Principal | None, *, for_keys: bool = True

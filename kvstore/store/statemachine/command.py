@@ -63,6 +63,9 @@ class CommandKind(IntEnum):
     """See `login_payload`."""
     QUOTAS = 23
     """See `kvstore.store.statemachine.quotas.commands`. Requires the feature `TEAMS`."""
+    TOKEN_LOGIN = 24
+    """A `login_payload` with the fingerprint of a long-lived token in place of the auth revision.
+    Requires the feature `SESSIONS`."""
     BATCH = 40
     """See `batch_payload`."""
     RESERVE_BATCH = 41

@@ -60,6 +60,9 @@ PRIVATE_DATA: Final = "private-data"
 RAISE_REVISION: Final = "raise-revision"
 """Skipping revisions: the RAISE_REVISION command."""
 
+SESSIONS: Final = "sessions"
+"""Logging out: `AuthChange.LOG_OUT`, and the TOKEN_LOGIN command."""
+
 SPACE_MANAGEMENT: Final = "space-management"
 """The TRIM_JOURNAL command, and alarms that members may clear (`alarms.automatic`)."""
 
@@ -94,6 +97,7 @@ KNOWN: Final[dict[str, str]] = {
     PRIVATE_DATA: "2.0.0",
     METERED_WRITES: "2.0.0",
     TEAMS: "2.0.0",
+    SESSIONS: "2.0.0",
 }
 """Each feature and the first version that supports it. Features are never removed."""
 
@@ -116,7 +120,7 @@ BASELINE: Final = frozenset(
 )
 """The features of `OLDEST_PEER`, which every member therefore supports."""
 
-ON_DEMAND: Final = BASELINE | {INCARNATIONS, METERED_WRITES, PRIVATE_DATA, TEAMS}
+ON_DEMAND: Final = BASELINE | {INCARNATIONS, METERED_WRITES, PRIVATE_DATA, SESSIONS, TEAMS}
 """The features that the leader does not enable automatically."""
 
 

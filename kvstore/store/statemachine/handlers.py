@@ -353,6 +353,7 @@ HANDLERS: Final[dict[int, Handler]] = {
     CommandKind.LEADER_CHECKPOINTS: _leader_checkpoints,
     CommandKind.AUTH_CHANGE: apply_check.change,
     CommandKind.LOGIN: apply_check.login,
+    CommandKind.TOKEN_LOGIN: apply_check.token_login,
     CommandKind.QUOTAS: quota_commands.apply_command,
     CommandKind.BATCH: _batch,
     CommandKind.RESERVE_BATCH: _reserve_batch,

@@ -56,7 +56,8 @@ class Login(NamedTuple):
     """The SHA-256 of the token's prefix."""
     user: str
     at: int
-    """The auth revision."""
+    """The auth revision, or the fingerprint of the long-lived token that replaced the password."""
+    is_by_token: bool = False
 
 
 new_result: Final = cast(

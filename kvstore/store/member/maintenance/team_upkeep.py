@@ -1,4 +1,4 @@
-"""The leader's background work for the feature `TEAMS`."""
+"""The leader's background work for the features `TEAMS` and `SESSIONS`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from kvstore.store.member.roles import WritingMember
 from kvstore.store.statemachine import MEMBER, AuthChange
 from kvstore.store.statemachine.auth.changes import change_payload
 from kvstore.store.statemachine.command import CommandKind
-from kvstore.store.statemachine.features import TEAMS
+from kvstore.store.statemachine.features import SESSIONS, TEAMS
 from kvstore.store.statemachine.quotas.commands import count_payload
 from kvstore.store.statemachine.quotas.table import Subject
 
@@ -22,7 +22,7 @@ _INTERVAL_S: Final = 1.0
 
 
 class TeamUpkeep:
-    """Enables the feature in a cluster with authentication, deletes expired tokens, and completes
+    """Enables the features in a cluster with authentication, deletes expired tokens, and completes
     the count of a new quota if the member that has set it does not."""
 
     def __init__(self, member: WritingMember, features: FeatureNegotiator) -> None:
@@ -38,6 +38,7 @@ class TeamUpkeep:
                 continue
             if member.machine.auth.enabled:
                 await self._features.demand(TEAMS)  # Leases record their owner from then on.
+                await self._features.demand(SESSIONS)  # A logout then needs only a quorum.
             await self._delete_expired_tokens()
             usage = member.machine.usage
             for subject in [each for each in usage if usage[each].counted_to is not None]:

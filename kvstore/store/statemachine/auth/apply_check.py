@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from kvstore.errors import AUTH_NOT_ENABLED, AUTH_OLD_REVISION
+from kvstore.errors import AUTH_NOT_ENABLED, AUTH_OLD_REVISION, INVALID_AUTH_TOKEN
 from kvstore.store.statemachine.auth.acl import Access
 from kvstore.store.statemachine.auth.changes import AuthChange, apply_change
 from kvstore.store.statemachine.auth.permissions import ANONYMOUS
-from kvstore.store.statemachine.auth.principal import split
+from kvstore.store.statemachine.auth.principal import AuthMethod, Principal, split
 from kvstore.store.statemachine.command import CommandKind, read_login
 from kvstore.store.statemachine.quotas.commands import remove_orphans
 from kvstore.store.statemachine.results import Login
@@ -33,6 +33,7 @@ _MEMBER_COMMANDS: Final = frozenset(
         CommandKind.JOIN_INCARNATION,
         CommandKind.ALLOW_SESSIONS,
         CommandKind.LOGIN,
+        CommandKind.TOKEN_LOGIN,
         CommandKind.SET_CLOCK,
     )
 )
@@ -84,4 +85,14 @@ def login(pending: PendingState, payload: bytes) -> bytes:
         raise AUTH_OLD_REVISION
     index = pending.applied[0] + 1
     pending.logins.append(Login(index, digest, name, auth.revision))
+    return index.to_bytes(8)
+
+
+def token_login(pending: PendingState, payload: bytes) -> bytes:
+    """Like `login`, with a long-lived token. Raises INVALID_AUTH_TOKEN if it has been revoked."""
+    name, digest, fingerprint = read_login(payload)
+    if pending.state.auth.secret_used_by(Principal(AuthMethod.TOKEN, name, fingerprint)) is None:
+        raise INVALID_AUTH_TOKEN
+    index = pending.applied[0] + 1
+    pending.logins.append(Login(index, digest, name, fingerprint, is_by_token=True))
     return index.to_bytes(8)

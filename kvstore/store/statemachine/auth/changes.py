@@ -17,7 +17,7 @@ import msgpack
 from kvstore import errors
 from kvstore.errors import EtcdError, detach
 from kvstore.pb import rpc_pb2
-from kvstore.store.statemachine.auth import token_changes
+from kvstore.store.statemachine.auth import logouts, token_changes
 from kvstore.store.statemachine.auth.acl import AclRecord
 from kvstore.store.statemachine.auth.state import ROOT, AuthState, Permission, Role, User
 from kvstore.store.statemachine.command import CommandError
@@ -57,6 +57,9 @@ class AuthChange(IntEnum):
     period in seconds."""
     TOKENS_EXPIRE = 20
     """Payload (msgpack): the time."""
+    LOG_OUT = 21
+    """Payload (msgpack): the fields of a `Logout`, and the time. Requires the feature
+    `SESSIONS`."""
 
 
 TEAM_CHANGES: Final = frozenset(
@@ -342,6 +345,7 @@ _HANDLERS: Final[Mapping[AuthChange, tuple[Any, Callable[[AuthState, Any], AuthS
     AuthChange.TOKEN_REVOKE: (None, token_changes.revoke),
     AuthChange.TOKEN_ROTATE: (None, token_changes.rotate),
     AuthChange.TOKENS_EXPIRE: (None, token_changes.expire),
+    AuthChange.LOG_OUT: (None, logouts.log_out),
     AuthChange.ACL: (None, _acl_change),
     AuthChange.PROTECT: (None, _protect),
 }

@@ -12,7 +12,15 @@ from typing import Any, Final
 import msgpack
 
 from kvstore.store.statemachine.auth.acl import NO_ACLS, AclRecord
-from kvstore.store.statemachine.auth.state import EMPTY, AuthState, Permission, Role, Token, User
+from kvstore.store.statemachine.auth.state import (
+    EMPTY,
+    AuthState,
+    Logout,
+    Permission,
+    Role,
+    Token,
+    User,
+)
 from kvstore.store.statemachine.tables import META
 from kvstore.store.storage.store import ReadTxn, WriteTxn
 
@@ -21,6 +29,7 @@ _END: Final = b"auti"
 _USER: Final = b"auth/user/"
 _ROLE: Final = b"auth/role/"
 _TOKEN: Final = b"auth/token/"
+_LOGOUT: Final = b"auth/logout/"
 _ACL: Final = b"auth/acl/"
 _ACL_REVISION: Final = b"auth/acl-revision"
 _PROTECTION: Final = b"auth/protection"
@@ -36,6 +45,7 @@ def load_auth(txn: ReadTxn) -> AuthState:
     users: dict[str, User] = {}
     roles: dict[str, Role] = {}
     tokens: dict[str, Token] = {}
+    logouts: dict[str, Logout] = {}
     acl_records: list[AclRecord] = []
     acl_revision = NO_ACLS.revision
     check_key = b""
@@ -50,6 +60,8 @@ def load_auth(txn: ReadTxn) -> AuthState:
             roles[name] = Role(name, tuple(Permission(*each) for each in permissions), *rest)
         elif key.startswith(_TOKEN):
             tokens[name] = Token(*msgpack.unpackb(stored, use_list=False))
+        elif key.startswith(_LOGOUT):
+            logouts[name] = Logout(name, *fields)
         elif key.startswith(_ACL):
             acl_records.append(AclRecord(*msgpack.unpackb(stored, use_list=False)))
         elif key == _ACL_REVISION:
@@ -66,6 +78,7 @@ def load_auth(txn: ReadTxn) -> AuthState:
         acl=NO_ACLS.replaced((), acl_records, acl_revision),
         tree_prefixes=tree_prefixes,
         check_key=check_key,
+        logouts=logouts,
     )
 
 
@@ -75,6 +88,7 @@ def save_auth(txn: WriteTxn, before: AuthState, after: AuthState) -> None:
     _save(txn, _USER, before.users, after.users)
     _save(txn, _ROLE, before.roles, after.roles)
     _save(txn, _TOKEN, before.tokens, after.tokens)
+    _save(txn, _LOGOUT, before.logouts, after.logouts)
     if (after.check_key, after.tree_prefixes) != (before.check_key, before.tree_prefixes):
         txn.put(META, _PROTECTION, msgpack.packb([after.check_key, *after.tree_prefixes]))
     if after.acl.revision != before.acl.revision:

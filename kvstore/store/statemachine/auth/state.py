@@ -125,6 +125,16 @@ class TokenSecret(NamedTuple):
     """Whether a rotation has replaced it."""
 
 
+class Logout(NamedTuple):
+    """A login token that is rejected, although it has not expired."""
+
+    session: str
+    """Identifies the token (see `kvstore.security.tokens.session_of`)."""
+    user: str
+    expires_ms: int
+    """When the record may be deleted, in Unix time."""
+
+
 class _TokenSecrets:
     """An index of the secrets of all tokens."""
 
@@ -143,7 +153,7 @@ class _TokenSecrets:
 
 _FIELDS: Final = (
     *("enabled", "revision", "since", "users", "roles", "tokens", "acl"),
-    *("tree_prefixes", "check_key"),
+    *("tree_prefixes", "check_key", "logouts"),
 )
 
 
@@ -162,6 +172,7 @@ class AuthState:
         acl: AclTable = NO_ACLS,
         tree_prefixes: tuple[bytes, ...] = (),
         check_key: bytes = b"",
+        logouts: Mapping[str, Logout] = MappingProxyType({}),
     ) -> None:
         self.enabled = enabled
         self.revision = revision
@@ -177,6 +188,8 @@ class AuthState:
         """The sorted prefixes under which members have served ZooKeeper's tree."""
         self.check_key = check_key
         """The key that encrypts the secrets of health checks, or b"" if there is none yet."""
+        self.logouts = logouts
+        """The sessions that have been ended."""
         self._by_user: dict[str, UserPermissions | None] = {}
         self._by_principal: dict[bytes, UserPermissions | EtcdError | None] = {}
         self._by_token: BoundedCache[object, UserPermissions] = BoundedCache(_CACHE_MAX)

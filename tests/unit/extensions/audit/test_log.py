@@ -85,7 +85,8 @@ def test_only_known_http_handlers_opt_out() -> None:
     assert found == {
         *("sessions.endpoints.renew", "eureka.registration.renew", "ui.registration.heartbeat"),
         "catalog.endpoints._heartbeat",  # of local agents
-        *("kv.store._note", "ui.login.logout"),  # these store nothing
+        "kv.store._note",  # it stores nothing
+        "ui.login.logout",  # only without a session
         "acl.endpoints._authorize",  # a read that uses POST
         *("etcd_json.api._respond", "ui.login._log_in"),  # their RPCs are recorded
     }
