@@ -18,7 +18,7 @@ from kvstore.api.authenticated_api import (
     Route,
 )
 from kvstore.api.context import ExtensionContext
-from kvstore.base.network.origins import is_cross_origin
+from kvstore.base.network.origins import READ_METHODS, is_cross_origin
 from kvstore.errors import Code, EtcdError
 from kvstore.extensions.ui import limits
 from kvstore.extensions.ui.cluster import ClusterHandlers, MemberStats
@@ -97,7 +97,7 @@ class WebUi(AuthenticatedApi):
                     "Send a smaller request.",
                 )
             case EtcdError():
-                problem = to_api_error(error)
+                problem = to_api_error(error, is_read=request.method in READ_METHODS)
             case ConnectionError():
                 return None
             case _:
@@ -135,7 +135,8 @@ class WebUi(AuthenticatedApi):
         """Denies cross-origin writes regardless of `--cors`, and applies `WriteAccess`."""
         if is_cross_origin(request.headers):
             raise forbidden(
-                "cross-origin write request denied", "Use the web UI served by this member."
+                "cross-origin write request denied",
+                "Use the web UI served by this member. A proxy must forward the Host header.",
             )
         if access is not Access.OPEN:
             self._write_access.check_caller(request)

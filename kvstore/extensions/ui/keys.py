@@ -128,7 +128,7 @@ class KeyHandlers(HandlerGroup):
         """GET /keys/{key}"""
         if req.flag("history"):
             return await self._history(req)
-        key, revision = req.keys["key"], req.number("revision")
+        key, revision = _key_of(req), req.number("revision")
         request = RangeRequest(key=key, revision=revision, serializable=req.flag("serializable"))
         response = await self._calls.call(f"{_KV}Range", request, req.caller)
         if not response.kvs:
@@ -152,7 +152,7 @@ class KeyHandlers(HandlerGroup):
 
     async def _history(self, req: ApiRequest) -> Response:
         """Returns the versions of a key, newest first."""
-        key, before = req.keys["key"], req.number("revision")
+        key, before = _key_of(req), req.number("revision")
         self._access.permit_read(PRINCIPAL.get(), key)
         versions, next_cursor = await self._store.read_async(
             lambda view: view.versions(key, before, limits.VERSIONS_MAX, limits.VERSIONS_BYTES_MAX),
@@ -183,7 +183,7 @@ class KeyHandlers(HandlerGroup):
         if "Content-Range" in req.request.headers:
             reject("Content-Range is not supported", "Send the whole value.")
         put = PutRequest(
-            key=req.keys["key"],
+            key=_key_of(req),
             value=await req.body(self._store.max_request_bytes),
             lease=_lease(req.text("lease")),
         )
@@ -194,7 +194,7 @@ class KeyHandlers(HandlerGroup):
 
     async def delete_key(self, req: ApiRequest) -> Response:
         """DELETE /keys/{key}"""
-        delete = RequestOp(request_delete_range=DeleteRangeRequest(key=req.keys["key"]))
+        delete = RequestOp(request_delete_range=DeleteRangeRequest(key=_key_of(req)))
         revision, result = await self._change(req, "DeleteRange", delete)
         return respond({"revision": revision, "deleted": result.deleted})
 
@@ -208,6 +208,13 @@ class KeyHandlers(HandlerGroup):
             response = await self._calls.call(_KV + method, change.ListFields()[0][1], req.caller)
             return response.header.revision, response
         response = await self._calls.call(f"{_KV}Txn", txn, req.caller)
+        if not response.succeeded and "If-None-Match" in req.request.headers:
+            raise UiApiError(
+                HTTPStatus.PRECONDITION_FAILED,
+                "changed",
+                "the key exists, so nothing was changed",
+                "Choose another name, or edit the existing key.",
+            )
         if not response.succeeded:
             raise UiApiError(
                 HTTPStatus.PRECONDITION_FAILED,
@@ -219,7 +226,7 @@ class KeyHandlers(HandlerGroup):
 
     async def _preserve(self, req: ApiRequest, txn: TxnRequest) -> None:
         """Extends a change so that it keeps the key's lease, and what other APIs store with it."""
-        key = req.keys["key"]
+        key = _key_of(req)
         found = await self._calls.call(f"{_KV}Range", RangeRequest(key=key), req.caller)
         current = found.kvs[0] if found.kvs else KeyValue(key=key)
         txn.compare.add(key=key, target=Compare.MOD, mod_revision=current.mod_revision)
@@ -235,6 +242,16 @@ _HEADERS: Final = {
     # A value may contain HTML. The sandbox keeps it from running scripts in this origin.
     "Content-Security-Policy": "default-src 'none'; sandbox",
 }
+
+
+def _key_of(req: ApiRequest) -> bytes:
+    """Returns the key of a request, which is in its path or in its query."""
+    key = req.keys["key"]
+    if not req.has("key"):
+        return key
+    if key != b"-" or not req.key("key"):
+        reject("the parameter key needs a value and the path /keys/-", "Send /keys/-?key=KEY.")
+    return req.key("key")
 
 
 def _text_of(value: bytes) -> str | None:
@@ -293,7 +310,7 @@ def _lease(text: str) -> int:
 
 def _conditions(req: ApiRequest) -> list[Compare]:
     """Converts the If-Match and If-None-Match headers to transaction comparisons."""
-    key, headers = req.keys["key"], req.request.headers
+    key, headers = _key_of(req), req.request.headers
     compares = []
     text = headers.get("If-None-Match")
     if text is not None:

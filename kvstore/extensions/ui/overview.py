@@ -89,6 +89,7 @@ class OverviewHandlers(HandlerGroup):
                 "revision": self._service_list.revision,
                 "authentication": self._access.enabled,
                 "user": principal.user if principal is not None and self._access.enabled else "",
+                "is_restricted": self._access.current_permissions() is not None,
                 "may_write": self._write_access.may_change(req.request),
                 "alarms": alarms(self._member),
             }

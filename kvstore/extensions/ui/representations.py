@@ -14,12 +14,12 @@ from kvstore.registry.history import HistoryEvent
 
 def entry(stored: CatalogEntry) -> dict[str, Any]:
     """Returns the JSON representation of a stored instance."""
-    return instance(stored.valid_instance, stored.revision, stored.lease)
+    return instance(stored.valid_instance._replace(lease=stored.lease), stored.revision)
 
 
-def instance(value: Instance, revision: int = 0, lease: int = 0) -> dict[str, Any]:
+def instance(value: Instance, revision: int = 0) -> dict[str, Any]:
     """Returns the JSON representation of a current or past instance."""
-    fields = to_json(value._replace(extra={}, check=None, lease=lease))
+    fields = to_json(value._replace(extra={}, check=None))
     results = {
         each.name: {**each._asdict(), "status": str(each.status or Status.UNKNOWN)}
         for each in results_of(value.check)

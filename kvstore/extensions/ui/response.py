@@ -97,7 +97,7 @@ class UiApiError(ApiError):
         return respond(body, HTTPStatus(self.status), self.headers)
 
 
-def to_api_error(error: EtcdError) -> UiApiError:
+def to_api_error(error: EtcdError, *, is_read: bool = False) -> UiApiError:
     """Converts an EtcdError to an API error."""
     status, code, do = _KINDS.get(
         error.code, (HTTPStatus.SERVICE_UNAVAILABLE, "unavailable", _RETRY)
@@ -129,7 +129,7 @@ def to_api_error(error: EtcdError) -> UiApiError:
     message = error.message
     for prefix in _PREFIXES:
         message = message.removeprefix(prefix)
-    if not error.outcome_known:
+    if not (is_read or error.outcome_known):
         do = f"The change may have been applied; check the current state. {do}"
     return UiApiError(status, code, message, do, headers)
 

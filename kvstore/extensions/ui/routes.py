@@ -10,6 +10,12 @@ from kvstore.extensions.ui.request import ANY_NAMESPACE, ApiRoute, Param
 
 _NAMESPACE: Final = Param("namespace", "Namespace of the service.", "default", form=schemas.LABEL)
 _AFTER: Final = Param("after", "Pagination cursor: the `next` value of the previous response.")
+_KEY: Final = Param(
+    "key",
+    "The key, if the path is /keys/-. Proxies and browsers rewrite slashes and dots in a path, but "
+    "not in a query.",
+    b"",
+)
 _PRESERVE: Final = Param(
     "preserve",
     "Change nothing else: keep the lease and Consul's flags, and reject a key of ZooKeeper's tree.",
@@ -224,6 +230,7 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
         "Get the value of a key.",
         schemas.KEY,
         (
+            _KEY,
             Param(
                 "as",
                 "Response format. `json` returns the revisions and the value as base64 and text.",
@@ -254,6 +261,7 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
                 form=schemas.LEASE,
             ),
             _PRESERVE,
+            _KEY,
         ),
         (_IF_MATCH, _IF_NONE_MATCH),
         takes_bytes=True,
@@ -264,7 +272,7 @@ ROUTES: Final[tuple[ApiRoute, ...]] = (
         "/keys/{key}",
         "Delete a key.",
         schemas.DELETED,
-        (_PRESERVE,),
+        (_PRESERVE, _KEY),
         (_IF_MATCH,),
     ),
     *(route for each in EXTENSION_HANDLERS for route in each.routes),

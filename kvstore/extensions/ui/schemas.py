@@ -186,6 +186,7 @@ OVERVIEW: Final = object_of(
     revision=_NUMBER,
     authentication=FLAG,
     user=_STRING,
+    is_restricted=FLAG,
     may_write=FLAG,
     alarms=list_of(_ref("Alarm")),
 )

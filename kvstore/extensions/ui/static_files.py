@@ -82,7 +82,9 @@ class StaticFiles:
             return _respond(request, self._files.main, _REVALIDATE)
         content_hash, _, name = request.path.removeprefix("/ui").removeprefix("/").partition("/")
         if not content_hash:
-            return status_response(HTTPStatus.FOUND, {"Location": "/"})
+            # The location is relative, because a proxy may serve the web UI under a path.
+            index = "../" * (request.path.count("/") - 1) or "./"
+            return status_response(HTTPStatus.FOUND, {"Location": index})
         file = self._files.others.get(name)
         if file is None:
             return await not_found(request)

@@ -36,7 +36,9 @@ CLIENT: Final = string_up_to(
     CLIENT_CHARS_MAX, pattern="^([A-Za-z0-9]([A-Za-z0-9._@+-]*[A-Za-z0-9])?)?$"
 )
 CALLS: Final = with_fields(AT_REVISION, calls=list_of(ANY_OBJECT))
-POLICIES: Final = with_fields(AT_REVISION, policies=list_of(ANY_OBJECT))
+POLICIES: Final = with_fields(
+    AT_REVISION, policies=list_of(ANY_OBJECT), invalid=list_of(ANY_OBJECT)
+)
 PROXIES: Final = with_fields(AT_REVISION, proxies=list_of(ANY_OBJECT), silent_members=STRINGS)
 CLIENTS: Final = object_of(keys=list_of(ANY_OBJECT))
 PLANS: Final = object_of(plans=list_of(ANY_OBJECT))
@@ -60,7 +62,8 @@ class MeshHandlers(HandlerGroup):
             "mesh_policies",
             "GET",
             "/mesh/policies",
-            "List the applied mesh resources, including the status of Gateway API resources.",
+            "List the applied mesh resources, including the status of Gateway API resources, and "
+            "those whose stored value is invalid.",
             POLICIES,
             (ANY_NAMESPACE,),
         ),
@@ -93,7 +96,8 @@ class MeshHandlers(HandlerGroup):
             for each in response.documents
             if not each.problem
         ]
-        return respond({"revision": response.revision, "policies": policies})
+        invalid = [_invalid(each) for each in response.documents if each.problem]
+        return respond({"revision": response.revision, "policies": policies, "invalid": invalid})
 
     async def mesh_proxies(self, req: ApiRequest) -> Response:
         """GET /mesh/proxies"""
@@ -106,6 +110,16 @@ class MeshHandlers(HandlerGroup):
                 "silent_members": [f"{each:x}" for each in unresponsive],
             }
         )
+
+
+def _invalid(document: pb.Document) -> dict[str, str]:
+    name = document.name
+    return {
+        "kind": name.kind,
+        "namespace": name.namespace,
+        "name": name.name,
+        "problem": document.problem,
+    }
 
 
 def _proxy(proxy: Proxy) -> dict[str, Any]:

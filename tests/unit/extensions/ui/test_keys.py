@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast
@@ -144,3 +145,32 @@ async def test_partial_upload_is_rejected(tmp_path: Path) -> None:
         tail = {"data": b"56789", "headers": {"Content-Range": "bytes 5-9/10"}}
         assert (await fetch_error(opened, "PUT", f"{KEYS}/file", **tail))[:2] == (400, "invalid")
         assert (await opened.get(f"{KEYS}/file")).body == b"01234"
+
+
+@on_loop
+async def test_the_query_can_name_the_key(tmp_path: Path) -> None:
+    async with site(tmp_path) as opened:
+        path, create = "/api/v1/keys/-?key=//a/../b", {"If-None-Match": "*"}
+        assert (await opened.put(path, data=b"value", headers=create)).status == 200
+        listed = json.loads((await opened.get("/api/v1/keys?delimiter=")).body)
+        assert [each["key"] for each in listed["keys"]] == ["//a/../b"]
+        assert "the key exists" in (await opened.put(path, data=b"other", headers=create)).text
+        assert (await opened.get(path)).body == b"value"
+        for wrong in ("/api/v1/keys/a?key=b", "/api/v1/keys/-?key="):
+            assert (await opened.get(wrong)).status == 400
+        assert json.loads((await opened.request("DELETE", path)).body)["deleted"] == 1
+
+
+@on_loop
+async def test_only_a_write_can_have_an_unknown_outcome(tmp_path: Path) -> None:
+    async with site(tmp_path, "a", "b") as opened:
+        leader = (await opened.world.leader()).member.config.name
+        (follower,) = opened.urls.keys() - {leader}
+        await opened.world.registries.pop(follower).stop()
+        await opened.world.nodes.by_name[follower].stop()
+        write, read = await asyncio.gather(
+            opened.put("/api/v1/keys/a", data=b"", member=leader),
+            opened.get("/api/v1/keys/a", member=leader),
+        )
+        assert (write.status, "may have been applied" in write.text) == (503, True)
+        assert (read.status, "may have been applied" in read.text) == (503, False)

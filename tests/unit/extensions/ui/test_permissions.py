@@ -11,9 +11,11 @@ from typing import Any, Final, cast
 import pytest
 
 from kvstore.base.network.origins import OriginPolicy
+from kvstore.client import config
 from kvstore.extensions.ui.request import BASE
 from kvstore.extensions.ui.routes import ROUTES
 from kvstore.extensions.ui.write_access import WriteAccess
+from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.frontends.http.request_line import RequestLine
 from kvstore.security.settings import LoginConfig
 from tests.support.event_loops import on_loop
@@ -26,6 +28,8 @@ PAYMENT: Final = b"/kvstore/services/default/payment/"
 ADDRESS: Final = {"id": "p1", "address": "10.0.0.1:80"}
 BODIES: Final[dict[str, Any]] = {
     "register": {"json": ADDRESS},
+    "config_versions": {"params": {"prefix": "a/"}},
+    "config_changes": {"params": {"prefix": "a/"}},
     "set_status": {"json": {"status": "DRAINING"}},
     "put_key": {"data": b"value"},
 }
@@ -46,6 +50,7 @@ FILTERED: Final = {
     "overview",
     "services",
     "keys",
+    "config_prefixes",
     "mesh_calls",
     "mesh_policies",
     "mesh_proxies",
@@ -65,6 +70,9 @@ async def test_each_route_enforces_its_permissions(tmp_path: Path) -> None:
         users = Users(opened)
         await users.add("pay", PAYMENT, b"a/")
         await users.add("other", b"b/")
+        first = config.apply("a/", {"c": "1"})
+        calls = opened.apis["a"].context.serve.rpc_client()
+        await calls.call(first.method.path, first.request, CallerInfo({}, "test", None))
         await users.enable()
         # With authentication enabled, it does not matter where a request comes from.
         remote = {"X-Forwarded-For": "203.0.113.9"}

@@ -40,7 +40,8 @@ async def test_files_are_compressed_and_cached_until_they_change(tmp_path: Path)
         links = re.findall(r'(?:href|src)="(ui/[^"]+)"', index.text)
         assert 10 < len(links) < len(SCRIPTS)  # only the first view's scripts are preloaded
         assert {(await opened.get(f"/{each}")).status for each in links} == {200}
-        assert (await opened.get("/ui", allow_redirects=False)).headers["Location"] == "/"
+        for path, location in (("/ui", "./"), ("/ui/", "../")):
+            assert (await opened.get(path, allow_redirects=False)).headers["Location"] == location
         assert (await opened.get("/ui/0123/../bbolt_format.py")).status == 404
         assert (await opened.request("POST", "/")).status == 405
 
