@@ -90,12 +90,16 @@ class Tab:
     """A browser tab."""
 
     def __init__(self, owner: Browser, session: str) -> None:
-        self._browser = owner
+        self.browser = owner
         self._session = session
         self.console_errors: list[str] = []
         """Console errors, including content security policy violations."""
         self.requested_urls: list[str] = []
         """All requested URLs."""
+        self.questions: list[str] = []
+        """The texts of the browser's own dialogs, which are answered at once."""
+        self.accepts_questions = False
+        self._answer: asyncio.Task[Any] | None = None
         owner.handlers[session] = self._on_event
 
     def _on_event(self, method: str, params: Any) -> None:
@@ -110,10 +114,14 @@ class Tab:
             )
         elif method == "Network.requestWillBeSent":
             self.requested_urls.append(params["request"]["url"])
+        elif method == "Page.javascriptDialogOpening":
+            self.questions.append(params["message"])
+            answer = self.call("Page.handleJavaScriptDialog", accept=self.accepts_questions)
+            self._answer = asyncio.create_task(answer)
 
     async def call(self, method: str, **params: Any) -> Any:
         """Sends a DevTools command to this tab."""
-        return await self._browser.call(method, self._session, **params)
+        return await self.browser.call(method, self._session, **params)
 
     async def go(self, url: str) -> None:
         """Navigates to `url`."""

@@ -18,6 +18,10 @@ export function decode(path) {
   }
 }
 
+/** Returns a string with one character for each byte of a key, which sorts as the store does. */
+export const bytesOf = (path) =>
+  path.replace(/%(..)/g, (_, digits) => String.fromCharCode(parseInt(digits, 16)));
+
 /** Returns a link to a key, with its slashes unescaped for readability. */
 export const keyLink = (path, query) =>
   `#/keys/${path.replaceAll("%2F", "/")}${query ? `?${query}` : ""}`;

@@ -1,18 +1,25 @@
-// The key tree. Folders are loaded page by page when they are expanded.
+// The key tree. Each expanded folder is a resource, which loads as many entries as are wanted.
 
-import { decode } from "./names.js";
+import { pages, raw } from "./api.js";
+import { bytesOf, decode } from "./names.js";
 
-const PAGE_SIZE = 500; // entries per request
+const POLL_MS = 5000;
+const FIRST_ENTRIES = 500;
+const ENTRIES_MAX = 10_000; // per request
 
 export class Tree {
-  #read; // (path, limit, after) => {folders, keys, next}
-  #changed;
-  #open = new Map(); // the loaded contents of each expanded folder, by path
+  #page;
+  #open = new Map(); // the expanded folders by path, each with its `resource` and `wanted` entries
+  #target = ""; // the key to reveal, until it is listed or known to be missing
   root = "";
 
-  constructor(read, changed) {
-    this.#read = read;
-    this.#changed = changed;
+  constructor(page) {
+    this.#page = page;
+  }
+
+  /** The resource of the top level. */
+  get top() {
+    return this.#open.get(this.root).resource;
   }
 
   isOpen(prefix) {
@@ -20,87 +27,96 @@ export class Tree {
   }
 
   /** Resets the tree to a prefix, and expands folders that are the only child. */
-  async start(root) {
+  start(root) {
+    this.close(this.root);
     this.root = root;
-    this.#open.clear();
-    await this.open(root, true);
+    this.open(root, true);
   }
 
-  async open(prefix, isFirst = false) {
-    const folder = { children: [], next: "", isComplete: false, problem: null };
+  open(prefix, expandsOnlyChild = false) {
+    const folder = { prefix, expandsOnlyChild, wanted: FIRST_ENTRIES };
+    folder.resource = this.#page.load((signal) => this.#load(folder, signal), { pollMs: POLL_MS });
     this.#open.set(prefix, folder);
-    await this.more(prefix);
-    const [only] = folder.children;
-    if (folder.children.length === 1 && only.isFolder && isFirst) await this.open(only.path, true);
+    this.#page.draw();
   }
 
-  /** Expands the ancestors of a key. */
-  async reveal(key) {
-    for (let at = key.indexOf("%2F"); at >= 0; at = key.indexOf("%2F", at + 1)) {
-      const folder = key.slice(0, at + 3);
-      if (folder.length > this.root.length && !this.isOpen(folder)) await this.open(folder);
-    }
-  }
-
+  /** Collapses a folder and the folders in it. */
   close(prefix) {
-    this.#open.delete(prefix);
-    this.#changed();
+    for (const [path, { resource }] of this.#open) {
+      if (!path.startsWith(prefix)) continue;
+      resource.close();
+      this.#open.delete(path);
+    }
+    this.#page.draw();
   }
 
-  /** Loads the next page of an expanded folder. */
-  async more(prefix) {
+  /** Loads further entries of an expanded folder. Doubling them keeps the total cost linear. */
+  more(prefix) {
     const folder = this.#open.get(prefix);
-    if (!folder || folder.isReading) return;
-    folder.isReading = true;
-    try {
-      const response = await this.#read(prefix, PAGE_SIZE, folder.next);
-      folder.children.push(...this.#children(prefix, response));
-      folder.next = response.next;
-      folder.isComplete = !response.next;
-      folder.problem = null;
-    } catch (error) {
-      if (error.name === "AbortError") return;
-      folder.problem = error;
+    folder.wanted = 2 * folder.resource.data.children.length;
+    folder.resource.refresh();
+  }
+
+  /** Expands the ancestors of a key, and loads their entries up to it. */
+  reveal(key) {
+    this.#target = key;
+    if (!this.lines().some((each) => each.path === key && !each.isFolder)) this.refresh(key);
+    else this.#target = "";
+  }
+
+  /** Reloads the expanded ancestors of a key. */
+  refresh(key) {
+    for (const [path, { resource }] of this.#open) if (key.startsWith(path)) resource.refresh();
+  }
+
+  async #load(folder, signal) {
+    const { prefix, wanted } = folder;
+    const target = this.#target.startsWith(prefix) ? this.#target : "";
+    const query = { prefix: raw(prefix) };
+    const firstLimit = Math.min(wanted, ENTRIES_MAX);
+    const children = [];
+    let hasMore = false;
+    for await (const page of pages("keys", { query, firstLimit, signal })) {
+      children.push(...this.#entries(prefix, page));
+      hasMore = Boolean(page.next);
+      if (children.length >= wanted && children.at(-1).order >= bytesOf(target)) break;
     }
-    folder.isReading = false;
-    this.#changed();
+    folder.wanted = Math.max(folder.wanted, children.length);
+    this.#descend(folder, children, target);
+    return { children, hasMore };
   }
 
-  /** Reloads the part of each expanded folder that was already loaded. */
-  async refresh() {
-    for (const [prefix, folder] of this.#open) {
-      try {
-        const response = await this.#read(prefix, Math.max(PAGE_SIZE, folder.children.length), "");
-        folder.children = this.#children(prefix, response);
-        folder.next = response.next;
-        folder.isComplete = !response.next;
-      } catch {
-        return; // the next user request reports the error
-      }
-    }
-    this.#changed();
+  /** Expands the folder that leads to the target, or that was the only child at first. */
+  #descend(folder, children, target) {
+    const ancestor = children.find((each) => each.isFolder && target.startsWith(each.path));
+    const only = folder.expandsOnlyChild && children.length === 1 && children[0].isFolder;
+    const next = only ? children[0] : ancestor;
+    folder.expandsOnlyChild = false;
+    if (next && !this.isOpen(next.path)) this.open(next.path, only);
+    if (!ancestor && target === this.#target) this.#target = "";
   }
 
-  #children(prefix, { folders, keys }) {
-    const name = (each) => decode(each.path.slice(prefix.length)) || decode(each.path);
-    const entries = [
-      ...folders.map((each) => ({ ...each, isFolder: true, name: name(each) })),
-      ...keys.map((each) => ({ ...each, isFolder: false, name: name(each) })),
-    ];
-    return entries.sort((a, b) => (a.path < b.path ? -1 : 1));
+  #entries(prefix, { folders, keys }) {
+    // The top level has whole names, because its prefix may end in the middle of one.
+    const cut = prefix === this.root ? 0 : prefix.length;
+    const entry = (each, isFolder) => ({
+      ...each, isFolder, order: bytesOf(each.path), name: decode(each.path.slice(cut) || each.path),
+    });
+    return [...folders.map((each) => entry(each, true)), ...keys.map((each) => entry(each, false))]
+      .sort((a, b) => (a.order < b.order ? -1 : 1));
   }
 
-  /** Returns the rows in display order: folders, keys and placeholders for further pages. */
+  /** Returns the rows in display order: folders, keys, and placeholders for what is not loaded. */
   lines(prefix = this.root, depth = 0, entries = []) {
-    const folder = this.#open.get(prefix);
-    if (!folder) return entries;
-    for (const child of folder.children) {
-      entries.push({ ...child, depth, above: prefix });
+    const resource = this.#open.get(prefix)?.resource;
+    if (!resource) return entries;
+    const { children = [], hasMore = true } = resource.data ?? {};
+    for (const child of children) {
+      entries.push({ ...child, depth });
       if (child.isFolder) this.lines(child.path, depth + 1, entries);
     }
-    const last = { path: `${prefix}…`, above: prefix, depth };
-    if (folder.problem) entries.push({ ...last, problem: folder.problem });
-    else if (!folder.isComplete) entries.push({ ...last, isNext: true });
+    const path = `${prefix}…${children.length}`;
+    if (hasMore) entries.push({ path, depth, above: prefix, resource });
     return entries;
   }
 }

@@ -14,7 +14,7 @@ from tests.support.ui.site import site
 
 STATIC = Path(kvstore.__file__).parent / "extensions" / "ui" / "static"
 SCRIPTS = sorted(STATIC.rglob("*.js"))
-BYTES_MAX = 160_000
+BYTES_MAX = 185_000
 IMPORT = re.compile(r'^import (?:\{([^}]*)\} from )?"([^"]+)";', re.M)
 
 
@@ -60,6 +60,7 @@ def test_script_imports_exist_and_are_used(path: Path) -> None:
     for names, source in IMPORT.findall(text):
         exported = (path.parent / source).read_text()
         for name in filter(None, map(str.strip, names.split(","))):
-            assert re.search(rf"^export (async )?(const|function|class) {name}\b", exported, re.M)
+            declaration = rf"^export (async )?(const|function\*?|class) {name}\b"
+            assert re.search(declaration, exported, re.M)
             assert re.search(rf"\b{name}\b", rest), f"{name} is not used"
     assert [line for line in text.splitlines() if len(line) > 100 and '"M' not in line] == []

@@ -4,7 +4,8 @@ import { request } from "../api.js";
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
 import { ago, bytes, count, number, percent, span } from "../words.js";
-import { command, curve, errorBox, headline, loading, poll, remark } from "./parts.js";
+import { command, curve, headline, remark } from "./parts.js";
+import { show } from "./states.js";
 
 const SELF_CLEARING = " Unless compaction by size is turned off, members discard old history and"
   + " clear this alarm themselves once the live data fits.";
@@ -13,30 +14,26 @@ const POLL_MS = 2000;
 const MAX_LAG = 1000; // log entries; a smaller lag is normal
 
 export function cluster(page) {
-  const report = poll(page, () => POLL_MS, (signal) => request("cluster", { signal }));
-  page.follow({});
+  const report = page.load((signal) => request("cluster", { signal }), { pollMs: () => POLL_MS });
 
   return {
     title: () => "Cluster",
-    close: report.stop,
-    onEvent: (kind) => kind === "cluster" && report.refresh(),
-    draw() {
-      const { data: status, problem } = report;
-      if (status === null) return problem ? errorBox(problem) : loading();
-      return h("div", { class: "cluster" },
-        head(status),
-        status.alarms.map((each) =>
-          remark(h("b", {}, `${each.alarm} on ${each.member}. `),
-            "After fixing the cause, run: ", command(each.clear, page),
-            each.alarm === "NOSPACE" ? SELF_CLEARING : "")),
-        status.backup && backup(status.backup),
-        h("ul", { class: "cards members" }, status.members.map((each) => member(each, status))));
-    },
+    needsLeader: false,
+    draw: () => show(report, (status) => h("div", { class: "cluster" },
+      head(status),
+      status.alarms.map((each) =>
+        remark(h("b", {}, `${each.alarm} on ${each.member}. `),
+          "After fixing the cause, run: ", command(each.clear, page),
+          each.alarm === "NOSPACE" ? SELF_CLEARING : "")),
+      status.backup && backup(status.backup),
+      h("ul", { class: "cards members" }, status.members.map((each) => member(each, status))))),
   };
 }
 
+const isUnreachable = (member) => !member.connected && !member.answers;
+
 function head({ members, alarms }) {
-  const unreachable = members.filter((each) => !each.connected);
+  const unreachable = members.filter(isUnreachable);
   const leader = members.find((each) => each.leader);
   const heading = !leader ? "No leader: writes are unavailable"
     : unreachable.length === 1 ? `${unreachable[0].name} is unreachable`
@@ -67,12 +64,11 @@ function backup({ age_seconds: age, interval_seconds: interval, revision, last_e
 function member(each, { members }) {
   const role = each.leader ? "leader" : each.learner ? "learner" : "follower";
   const responds = each.answers;
-  const isUnreachable = !each.connected && !responds;
-  const state = isUnreachable ? "s-DOWN" : each.lag > MAX_LAG ? "s-DRAINING" : "s-UP";
+  const state = isUnreachable(each) ? "s-DOWN" : each.lag > MAX_LAG ? "s-DRAINING" : "s-UP";
   const lag = each.lag ? count(each.lag, "entry", "entries") : "none";
   return h("li", { class: `panel ${each.leader ? "leads" : ""}`, key: each.id },
     h("header", {}, h("h2", {}, each.name || each.id),
-      h("span", { class: `badge ${state}` }, isUnreachable ? "unreachable" : role)),
+      h("span", { class: `badge ${state}` }, isUnreachable(each) ? "unreachable" : role)),
     responds &&
       (each.requests.length ? curves(each) : h("p", { class: "curves empty" }, "Measuring…")),
     responds && disk(each),

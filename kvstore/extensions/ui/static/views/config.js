@@ -2,11 +2,13 @@
 
 import { raw, request } from "../api.js";
 import { h } from "../dom.js";
+import { icon } from "../icons.js";
 import { decode } from "../names.js";
 import { amended, here, link } from "../where.js";
 import { bytes, count, number } from "../words.js";
 import { difference } from "./difference.js";
-import { command, errorBox, headline, loading, moment, poll, remark } from "./parts.js";
+import { command, headline, moment, remark } from "./parts.js";
+import { none, show } from "./states.js";
 
 const POLL_MS = 3000;
 const PAGE = 100;
@@ -14,27 +16,21 @@ const CHARS_MAX = 200_000; // a longer value is described instead of shown
 
 export function config(page) {
   let report = start();
-  page.follow({});
 
   function start() {
-    const query = here().query;
-    return poll(page, () => POLL_MS, query.get("prefix") ? historyLoader(query) : loadPrefixes);
+    const { query } = here();
+    const load = query.get("prefix") ? historyLoader(query) : loadPrefixes;
+    return page.load(load, { pollMs: POLL_MS });
   }
 
   return {
     title: () => "Config",
-    close: () => report.stop(),
     moved() {
-      report.stop();
+      report.close();
       report = start();
     },
-    draw() {
-      const { data, problem } = report;
-      if (data === null) return problem ? errorBox(problem) : loading();
-      return h("div", { class: "config" },
-        problem && errorBox(problem),
-        data.prefixes ? prefixList(data.prefixes, page) : history(data));
-    },
+    draw: () => show(report, (data) => h("div", { class: "config" },
+      data.prefixes ? prefixList(data.prefixes, page) : history(data))),
   };
 }
 
@@ -62,7 +58,7 @@ function historyLoader(query) {
 function prefixList(prefixes, page) {
   if (prefixes.length === 0) {
     return [
-      headline("well", "No configuration has been applied"),
+      headline("neutral", none(page, "configurations")),
       h("p", {}, "Each apply records a version: ",
         command("kvstore config apply /shop/ -f shop.yaml", page)),
     ];
@@ -76,8 +72,9 @@ function prefixList(prefixes, page) {
 
 function history({ name, versions, wanted, offset, shown }) {
   return [
-    h("p", {}, h("a", { href: link(["config"]) }, "All prefixes")),
-    headline("well", h("bdi", {}, name)),
+    h("nav", { class: "crumbs", "aria-label": "Back" },
+      h("a", { href: link(["config"]) }, icon("back"), "All prefixes")),
+    h("header", { class: "title" }, h("h1", {}, h("bdi", {}, name))),
     versions.length === 0 && remark("This prefix has no history."),
     versions.length > 0 && table("Version", versions.map((each) =>
       row(each, `Version ${each.number}`, amended({ version: each.number, offset: null }),
@@ -111,7 +108,7 @@ function changeList({ version, changes }, offset) {
   const total = version.added + version.modified + version.deleted;
   const to = (start, text) =>
     [" ", h("a", { href: amended({ version: version.number, offset: start || null }) }, text)];
-  return h("section", { class: "sheet changes" },
+  return h("section", { class: "sheet changed-keys" },
     h("h2", {}, `Version ${version.number}, revision ${version.revision}`),
     version.message && h("p", { class: "message" }, version.message),
     changes.map(change),

@@ -3,28 +3,29 @@
 import { request } from "../api.js";
 import { h } from "../dom.js";
 import { clock, count, millis, number, percent } from "../words.js";
-import { curve, errorBox, headline, loading, poll, since } from "./parts.js";
+import { curve, headline, remark, since } from "./parts.js";
+import { show } from "./states.js";
 
 const POLL_MS = 10_000;
 const COLUMNS = ["Client", "Plan", "Requests", "Daily usage", "Denied", "API keys"];
 
 export function gateway(page) {
-  const report = poll(page, () => POLL_MS, async (signal) => {
-    const [keys, plans, usage] = await Promise.all(
-      ["keys", "plans", "usage"].map((name) => request(`gateway/${name}`, { signal })));
-    return { clients: keys.keys, plans: plans.plans, usage: usage.usage };
-  });
-  page.follow({});
+  const report = page.load(load, { pollMs: POLL_MS });
 
   return {
     title: () => "Gateway",
-    close: report.stop,
-    draw() {
-      const { data, problem } = report;
-      if (data === null) return problem ? errorBox(problem) : loading();
-      return h("div", { class: "gateway" }, head(data), clients(data), plans(data));
-    },
+    draw: () => show(report, (data) => h("div", { class: "gateway" },
+      head(data),
+      data.isTruncated && remark("The usage is too large to load, so earlier days are missing."),
+      clients(data),
+      plans(data))),
   };
+}
+
+async function load(signal) {
+  const [keys, plans, usage] = await Promise.all(
+    ["keys", "plans", "usage"].map((name) => request(`gateway/${name}`, { signal })));
+  return { clients: keys.keys, plans: plans.plans, usage: usage.usage, isTruncated: usage.more };
 }
 
 /** Returns one client's daily usage, oldest first. */

@@ -5,7 +5,7 @@ import { icon } from "../icons.js";
 import { badge } from "../status.js";
 import { amend } from "../where.js";
 import { clock, local, millis } from "../words.js";
-import { change, target } from "./changes.js";
+import { change, reasonText, target } from "./changes.js";
 import { moment } from "./parts.js";
 
 const RULES = {
@@ -24,7 +24,7 @@ export function instancePanel(page, { id, instance, then, at, past, setStatus })
   const state = then?.get(id);
   const details = then ? state?.instance : instance;
   const events = past?.events.filter((each) => each.instance.id === id).reverse() ?? [];
-  return h("aside", { class: "panel chosen", "aria-label": `Instance ${id}` },
+  return h("aside", { key: id, class: "panel chosen", "aria-label": `Instance ${id}` },
     h("header", {},
       h("h2", {}, id),
       details && badge(details.status, details.override && " (override)"),
@@ -34,7 +34,7 @@ export function instancePanel(page, { id, instance, then, at, past, setStatus })
       then ? `Not registered at ${clock(at)}.` : "Not registered."),
     details && (then ? pastVerdict(state, at) : [
       h("p", { class: `verdict ${details.why.routable ? "in" : "out"}` }, verdictText(details.why),
-        h("small", {}, `${details.reason.text}, ${clock(millis(details.changed_at))}`)),
+        h("small", {}, lastChange(details))),
       page.overview?.may_write && actions(instance, setStatus),
       h("ul", { class: "rules" }, details.why.findings.map(finding)),
     ]),
@@ -49,11 +49,14 @@ export function instancePanel(page, { id, instance, then, at, past, setStatus })
 const verdictText = ({ verdict }) =>
   local(verdict).replace(/^\S+ receives/, "Receives");
 
+const lastChange = ({ reason, changed_at: time }) =>
+  `Last change at ${clock(millis(time))}: ${reasonText(reason) || "registered"}`;
+
 function pastVerdict(state, at) {
   const { routable, reason } = state.instance;
-  const reasonText = state.reason?.text || reason?.text;
+  const why = state.reason?.text || reason?.text;
   return h("p", { class: `verdict ${routable ? "in" : "out"}` },
-    `${routable ? "Routable" : "Not routable"} at ${clock(at)}`, reasonText && `: ${reasonText}`,
+    `${routable ? "Routable" : "Not routable"} at ${clock(at)}`, why && `: ${why}`,
     state.event && ` (since ${clock(state.ms)})`);
 }
 

@@ -1,119 +1,125 @@
 // The key browser: a tree of all keys, and a panel for the selected one.
 
-import { request, raw } from "../api.js";
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
-import { decode, encode, keyLink, canonical } from "../names.js";
+import { canonical, decode, encode, keyLink } from "../names.js";
 import { Rows } from "../rows.js";
 import { Tree } from "../tree.js";
+import { writeKey } from "../versions.js";
 import { amend, go, here } from "../where.js";
 import { count, number } from "../words.js";
 import { KeyPanel } from "./key.js";
-import { loading, errorBox, search } from "./parts.js";
+import { search } from "./parts.js";
+import { none, show } from "./states.js";
 
 const HEIGHT = 34; // row height in pixels
 const DEBOUNCE_MS = 250; // debounce delay of the prefix filter
-const REFRESH_MS = 5000; // refresh interval of expanded folders
+
+const chosen = () => canonical(here().tail);
+const urlPrefix = () => encode(here().query.get("prefix") ?? "");
+
+/** Returns a link to a key that keeps the filter and the format, but not the revision. */
+function linkTo(path) {
+  const { query } = here();
+  query.delete("revision");
+  return keyLink(path, String(query));
+}
 
 export function keys(page) {
-  const stop = new AbortController();
   const rows = new Rows();
-  const panel = new KeyPanel(page);
-  const tree = new Tree(
-    (prefix, limit, after) =>
-      request("keys", { query: { prefix: raw(prefix), limit, after }, signal: stop.signal }),
-    page.draw,
-  );
-  let isLoaded = false;
+  const tree = new Tree(page);
+  let panel = null;
+  let isScrollPending = false; // the row of the chosen key has not been scrolled to
+  let typed = null; // the text of the filter, until the URL has it
   let typing = 0;
-  const refreshTimer =
-    setInterval(() => document.hidden || !isLoaded || tree.refresh(), REFRESH_MS);
 
-  async function start(prefix) {
-    await tree.start(prefix);
-    await tree.reveal(panel.path);
-    isLoaded = true;
-    page.draw();
-    const at = tree.lines().findIndex((each) => each.path === panel.path);
-    // Wait until the list has been rendered.
-    if (at > 0) requestAnimationFrame(() => requestAnimationFrame(() => rows.reveal(at, HEIGHT)));
+  function choose(path) {
+    panel?.close();
+    const callbacks = { changed: () => tree.refresh(path), leave: () => go(linkTo("")) };
+    panel = path ? new KeyPanel(page, path, callbacks) : null;
+    isScrollPending = Boolean(path);
+    if (path) tree.reveal(path);
   }
 
-  const chosen = () => canonical(here().tail);
-  const urlPrefix = () => encode(here().query.get("prefix") ?? "");
-
-  async function create(typed = { key: decode(tree.root), value: "" }) {
-    const form = await page.confirm({
-      title: "New key",
-      fields: [
-        h("label", {}, "Key", h("input", { name: "key", required: true, spellcheck: "false",
-          value: typed.key, autocapitalize: "none" })),
-        h("label", {}, "Value",
-          h("textarea", { name: "value", spellcheck: "false", value: typed.value })),
-      ],
-      yes: "Create",
-    });
-    if (!form) return;
-    const path = encode(form.key);
-    if (!(await panel.write(path, form.value, null))) return create(form);
-    go(keyLink(path, location.hash.split("?")[1]));
-    await tree.refresh();
-    tree.reveal(path);
+  function filter(prefix) {
+    const { hash } = location;
+    typed = prefix;
+    clearTimeout(typing);
+    typing = setTimeout(() => {
+      typed = null;
+      if (location.hash === hash) amend({ prefix });
+    }, DEBOUNCE_MS);
   }
 
-  panel.show(chosen());
-  start(urlPrefix());
+  const create = () => page.confirm({
+    title: "New key",
+    fields: [
+      h("label", {}, "Key", h("input", { name: "key", required: true, spellcheck: "false",
+        value: decode(tree.root), autocapitalize: "none" })),
+      h("label", {}, "Value", h("textarea", { name: "value", spellcheck: "false" })),
+    ],
+    yes: "Create",
+    progress: "Creating…",
+    async action({ key, value }) {
+      await writeKey(encode(key), value, { "If-None-Match": "*" });
+      page.notify("Saved");
+      go(linkTo(encode(key)));
+    },
+  });
+
+  function list() {
+    const lines = tree.lines();
+    if (lines.length === 0) {
+      const things = tree.root ? "keys with this prefix" : "keys";
+      return h("p", { class: "sheet empty" }, `${none(page, things)}.`);
+    }
+    const at = isScrollPending ? lines.findIndex((each) => each.path === panel.path) : -1;
+    if (at >= 0) {
+      isScrollPending = false;
+      queueMicrotask(() => rows.reveal(at, HEIGHT)); // after the list has been rendered
+    }
+    return rows.draw(lines, HEIGHT, (each) => line(each, tree, panel?.path), { class: "tree" });
+  }
+
+  tree.start(urlPrefix());
+  choose(chosen());
 
   return {
-    title: () => panel.name || "Keys",
-    close() {
-      stop.abort();
-      panel.close();
-      clearTimeout(typing);
-      clearInterval(refreshTimer);
-    },
-    reload: () => panel.load(),
-    onEvent: (kind, data) => kind === "keys" && panel.onEvents(data.events),
+    title: () => panel?.name ?? "Keys",
+    hasUnsavedText: () => panel?.hasUnsavedText,
     moved() {
-      if (chosen() !== panel.path) panel.show(chosen());
-      else panel.moved();
-      if (urlPrefix() !== tree.root) start(urlPrefix());
+      if (urlPrefix() !== tree.root) {
+        tree.start(urlPrefix());
+        tree.reveal(chosen());
+      }
+      if (chosen() !== (panel?.path ?? "")) choose(chosen());
+      else panel?.moved();
     },
     pressed(event) {
-      const line = event.target.closest?.("li")?.dataset;
-      if (event.key === "Escape" && panel.path && !panel.isEditing) panel.leave();
-      if (!line?.folder) return;
-      if (event.key === "ArrowRight" && !tree.isOpen(line.folder)) tree.open(line.folder);
-      if (event.key === "ArrowLeft" && tree.isOpen(line.folder)) tree.close(line.folder);
+      const folder = event.target.closest?.("li")?.dataset.folder;
+      if (event.key === "Escape" && panel && !panel.isEditing) go(linkTo(""));
+      if (!folder) return;
+      if (event.key === "ArrowRight" && !tree.isOpen(folder)) tree.open(folder);
+      if (event.key === "ArrowLeft" && tree.isOpen(folder)) tree.close(folder);
     },
-    draw() {
-      if (!isLoaded) return loading();
-      const lines = tree.lines();
-      const some = lines.length > 0;
-      return h("div", { class: "keys" },
-        h("div", { class: "tools" },
-          search("Key prefix", decode(tree.root), "Filter by key prefix", (prefix) => {
-            clearTimeout(typing);
-            typing = setTimeout(() => amend({ prefix }), DEBOUNCE_MS);
-          }),
-          page.overview?.may_write && h("button", { onclick: () => create() }, "New key")),
-        h("div", { class: "halves" },
-          h("section", { "aria-label": "Keys" }, some
-            ? rows.draw(lines, HEIGHT, (each) => line(each, tree, panel.path), { class: "tree" })
-            : h("p", { class: "sheet empty" },
-                tree.root ? "No keys have this prefix." : "No keys yet.")),
-          panel.path && panel.draw()));
-    },
+    draw: () => h("div", { class: "keys" },
+      h("div", { class: "tools" },
+        search("Key prefix", typed ?? decode(tree.root), "Filter by key prefix", filter),
+        page.overview?.may_write && h("button", { onclick: create }, "New key")),
+      h("div", { class: "halves" },
+        h("section", { "aria-label": "Keys" }, show(tree.top, list)),
+        panel?.draw())),
   };
 }
 
-function line(each, tree, chosen) {
+function line(each, tree, chosenPath) {
   const style = { "--depth": each.depth };
-  if (each.problem) return h("li", { key: each.path, style }, errorBox(each.problem));
-  if (each.isNext) {
-    // Load the next page when its placeholder scrolls into view.
-    return h("li", { key: each.path, style, ref: () => tree.more(each.above) },
-      h("span", { class: "row" }, h("span", { class: "more" }, "…")));
+  if (each.resource) {
+    const { data, error } = each.resource;
+    // Load further entries when their placeholder scrolls into view.
+    return h("li", { key: each.path, style, ref: () => data && tree.more(each.above) },
+      h("span", { class: "row" },
+        h("span", { class: error ? "warn" : "more" }, error?.message ?? "…")));
   }
   if (each.isFolder) {
     const isOpen = tree.isOpen(each.path);
@@ -127,8 +133,8 @@ function line(each, tree, chosen) {
   }
   return h("li", { key: `${each.path} `, style },
     h("a", {
-      class: "row", href: keyLink(each.path, location.hash.split("?")[1]),
-      "aria-current": each.path === chosen ? "true" : null,
+      class: "row", href: linkTo(each.path),
+      "aria-current": each.path === chosenPath ? "true" : null,
     }, h("span", { class: "name" }, icon("key"), h("span", {}, each.name)),
     h("small", { title: "Versions" }, each.version > 1 ? `v${number(each.version)}` : "")));
 }

@@ -7,58 +7,40 @@ import { icon } from "../icons.js";
 import { amend, here, link } from "../where.js";
 import { byName, count, percent, span } from "../words.js";
 import { hasProblem, statusBadge, statusTable } from "./conditions.js";
-import { errorBox, headline, loading, sortHeading } from "./parts.js";
+import { headline, sortHeading } from "./parts.js";
+import { missing, none, show } from "./states.js";
 
 const POLL_MS = 2000; // the agents' reporting interval
-const POLICIES_EVERY = 3; // rounds between polls; policy status changes without a write
+const POLICIES_POLL_MS = 6000; // the status of a policy changes without a write
 const MAX_GRAPH_NODES = 60; // with more services than this, only the table is displayed
 
 export function mesh(page) {
-  const stop = new AbortController();
-  const data = { calls: null, policies: null, proxies: null };
-  let problem = null;
-  let timer = 0;
-  let round = 0;
-
-  async function load(what) {
-    try {
-      data[what] = (await request(`mesh/${what}`, { signal: stop.signal }))[what];
-      problem = null;
-    } catch (error) {
-      if (error.name === "AbortError") return;
-      if (error.status === 404) data[what] ??= [];
-      else problem = error;
-    }
-    page.draw();
-  }
-
-  async function poll() {
-    // Polling makes the agents report traffic, so skip it while the tab is hidden.
-    if (!document.hidden) await Promise.all([load("calls"), load("proxies")]);
-    round += 1;
-    if (!document.hidden && round % POLICIES_EVERY === 0) await load("policies");
-    if (!stop.signal.aborted) timer = setTimeout(poll, POLL_MS);
-  }
-
-  poll();
-  load("policies");
-  page.follow({});
+  const poll = (what, pollMs) =>
+    page.load((signal) => request(`mesh/${what}`, { signal }), { pollMs });
+  // They are separate resources, because a user may be allowed to read only some of them.
+  const traffic = poll("calls", POLL_MS);
+  const proxies = poll("proxies", POLL_MS);
+  const resources = poll("policies", POLICIES_POLL_MS);
 
   return {
     title: () => "Mesh",
-    close() {
-      stop.abort();
-      clearTimeout(timer);
-    },
-    onEvent() {},
     draw() {
-      const { calls, policies, proxies } = data;
-      if (calls === null || policies === null) return problem ? errorBox(problem) : loading();
+      const all = [resources, traffic, proxies];
+      const absent = all.filter((each) => each.data === null);
+      const loading = absent.find((each) => each.state === "loading");
+      if (loading || absent.length === all.length) return missing(loading ?? resources);
+      const calls = traffic.data?.calls ?? [];
+      const connected = proxies.data?.proxies ?? [];
+      const { policies = [], invalid = [] } = resources.data ?? {};
+      const isComplete = absent.length === 0;
       return h("div", { class: "mesh" },
-        head(calls, proxies ?? [], policies.filter(hasProblem)),
-        problem && errorBox(problem),
-        calls.length > 0 && [trafficGraph(calls), table(calls)],
-        documents(policies, proxies ?? []));
+        head(page, { calls, proxies: connected, policies, invalid, isComplete }),
+        invalid.map(invalidPolicy),
+        show(traffic, () => calls.length > 0 && [trafficGraph(calls), table(calls)]),
+        show(proxies, () => null),
+        h("h2", { class: "over" }, "Policies"),
+        show(resources, () => (policies.length > 0 ? documents(policies, connected)
+          : invalid.length === 0 && noPolicies(page))));
     },
   };
 }
@@ -66,23 +48,37 @@ export function mesh(page) {
 const short = (host) => host.replace(/\.default$/, "");
 const worst = (each) => (each.failed >= 0.01 ? "critical" : each.failed > 0 ? "warning" : "");
 
-function head(calls, proxies, unready) {
+function head(page, { calls, proxies, policies, invalid, isComplete }) {
+  const unready = policies.filter(hasProblem);
   const failing = calls.filter((each) => each.failed >= 0.01);
   const rate = calls.reduce((sum, each) => sum + each.per_second, 0);
   const rejecting = proxies.filter((each) => each.refused?.length);
   const failingNames = [...new Set(failing.map((each) => short(each.callee)))].sort();
   const title =
-    failingNames.length > 2 ? `Requests to ${failingNames.length} services are failing`
+    invalid.length ? `${count(invalid.length, "policy is", "policies are")} invalid`
+    : failingNames.length > 2 ? `Requests to ${failingNames.length} services are failing`
     : failingNames.length ? `Requests to ${failingNames.join(" and ")} are failing`
     : rejecting.length ? `${count(rejecting.length, "proxy", "proxies")} rejected a policy`
     : unready.length ? `${count(unready.length, "Gateway API resource")} not ready`
+    : !isComplete ? "A part of the mesh cannot be shown"
     : calls.length ? "Mesh traffic is healthy"
+    : page.overview?.is_restricted ? none(page, "traffic")
     : "No traffic between sidecars";
-  const state = failing.length ? "critical"
-    : rejecting.length || unready.length ? "warning" : "well";
+  const state = invalid.length || failing.length ? "critical"
+    : rejecting.length || unready.length || !isComplete ? "warning"
+    : calls.length ? "well" : "neutral";
   return headline(state, title,
     calls.length > 0 && h("p", { class: "subtitle" }, `${perSecond(rate)} requests per second`));
 }
+
+const invalidPolicy = ({ kind, namespace, name, problem }) =>
+  h("p", { class: "verdict out invalid", role: "alert" },
+    h("b", {}, `${kind} ${namespace}/${name} is invalid: `), problem,
+    h("small", {}, "Apply a corrected version, or delete it. Until then, requests may be denied."));
+
+const noPolicies = (page) =>
+  h("p", { class: "sheet empty" }, `${none(page, "policies")}. Apply one with `,
+    h("code", {}, "kvstore mesh apply -f FILE"), ".");
 
 const perSecond = (rate) => (rate < 10 ? rate.toFixed(1) : String(Math.round(rate)));
 
@@ -157,31 +153,26 @@ function documents(policies, proxies) {
   const chosen = here().query.get("policy");
   const nacks = proxies.flatMap((each) =>
     (each.refused ?? []).map((refused) => ({ ...refused, proxy: each.id })));
-  return h("section", {},
-    h("h2", { class: "over" }, "Policies"),
-    policies.length === 0
-      ? h("p", { class: "sheet empty" }, "No policies yet. Apply one with ",
-          h("code", {}, "kvstore mesh apply -f FILE"), ".")
-      : h("ul", { class: "sheet documents" }, policies.map((each) => {
-          const { name, namespace = "default" } = each.metadata;
-          // Istio has a Gateway, too.
-          const isKubernetes = each.kind === "Gateway" && each.apiVersion.includes(".k8s.io/");
-          const id = `${isKubernetes ? "KubernetesGateway" : each.kind} ${namespace}/${name}`;
-          const problems = nacks.filter((refused) => refused.document === id);
-          return h("li", { key: id },
-            h("details", { open: chosen === id, ontoggle: ({ target }) =>
-              target.open !== (chosen === id) && amend({ policy: target.open ? id : "" }) },
-            h("summary", {}, icon("next"), h("b", {}, name), h("span", { class: "tag" }, each.kind),
-              namespace !== "default" && h("small", {}, namespace),
-              h("span", { class: "about" }, about(each)),
-              each.status && statusBadge(each.status),
-              problems.length > 0 && h("span", { class: "warn" },
-                `rejected by ${count(problems.length, "proxy", "proxies")}`)),
-            problems.map((refused) =>
-              h("p", { class: "verdict out" }, `${refused.proxy}: ${refused.text}`)),
-            each.status && statusTable(each.status),
-            h("pre", {}, JSON.stringify(each, null, 2))));
-        })));
+  return h("ul", { class: "sheet documents" }, policies.map((each) => {
+    const { name, namespace = "default" } = each.metadata;
+    // Istio has a Gateway, too.
+    const isKubernetes = each.kind === "Gateway" && each.apiVersion.includes(".k8s.io/");
+    const id = `${isKubernetes ? "KubernetesGateway" : each.kind} ${namespace}/${name}`;
+    const problems = nacks.filter((refused) => refused.document === id);
+    return h("li", { key: id },
+      h("details", { open: chosen === id, ontoggle: ({ target }) =>
+        target.open !== (chosen === id) && amend({ policy: target.open ? id : "" }) },
+      h("summary", {}, icon("next"), h("b", {}, name), h("span", { class: "tag" }, each.kind),
+        namespace !== "default" && h("small", {}, namespace),
+        h("span", { class: "about" }, about(each)),
+        each.status && statusBadge(each.status),
+        problems.length > 0 && h("span", { class: "warn" },
+          `rejected by ${count(problems.length, "proxy", "proxies")}`)),
+      problems.map((refused) =>
+        h("p", { class: "verdict out" }, `${refused.proxy}: ${refused.text}`)),
+      each.status && statusTable(each.status),
+      h("pre", {}, JSON.stringify(each, null, 2))));
+  }));
 }
 
 /** Returns a short description of what a resource applies to. */

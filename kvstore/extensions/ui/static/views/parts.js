@@ -5,33 +5,9 @@ import { icon } from "../icons.js";
 import { amend } from "../where.js";
 import { ago, clock, fullTime, millis } from "../words.js";
 
-const SIGNS = { well: "ok", warning: "alarm", critical: "no" };
+const SIGNS = { well: "ok", warning: "alarm", critical: "no", neutral: "search" };
 
-/** Repeats `load(signal)` while the tab is visible. `delayMs(tookMs)` returns each delay. */
-export function poll(page, delayMs, load) {
-  const stop = new AbortController();
-  const state = { data: null, problem: null, refresh, stop: () => stop.abort() };
-  let timer = 0;
-
-  async function refresh() {
-    if (stop.signal.aborted) return;
-    const began = performance.now();
-    try {
-      if (!document.hidden || state.data === null) state.data = await load(stop.signal);
-      state.problem = null;
-    } catch (error) {
-      state.problem = error;
-    }
-    page.draw();
-    clearTimeout(timer);
-    timer = setTimeout(refresh, delayMs(performance.now() - began));
-  }
-
-  refresh();
-  return state;
-}
-
-/** A view's heading. `state` is well, warning or critical. */
+/** A view's heading. `state` is well, warning, critical or neutral. */
 export const headline = (state, title, ...details) =>
   h("section", { class: `headline ${state}` },
     h("span", { class: "sign" }, icon(SIGNS[state])), h("h1", {}, title), details);
@@ -50,13 +26,6 @@ export function sortHeading(name, title, sort) {
   return h("th", { scope: "col", "aria-sort": sort === name ? order : null },
     h("button", { class: "link", onclick: () => amend({ sort: name }) }, title));
 }
-
-export const loading = () => h("p", { class: "loading", role: "status" }, "Loading…");
-
-/** An error message with its suggested remedy. */
-export const errorBox = (error) =>
-  h("section", { class: "error-box", role: "alert" }, icon("alarm"),
-    h("div", {}, h("h2", {}, error.message), error.advice && h("p", {}, error.advice)));
 
 /** An age such as `3 min`, with the full time as a tooltip. */
 export const since = (time) =>

@@ -1,6 +1,6 @@
 // The service view: its instances, their history, and why each is or is not routable.
 
-import { request, path } from "../api.js";
+import { pages, path, request } from "../api.js";
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
 import { Past, event } from "../past.js";
@@ -8,212 +8,158 @@ import { Rows } from "../rows.js";
 import { badge, inWords, statusWord, tone } from "../status.js";
 import { amend, amended, here, link } from "../where.js";
 import { byName, clock, count, millis } from "../words.js";
-import { change, target } from "./changes.js";
+import { change, reasonText, target } from "./changes.js";
 import { instancePanel } from "./instance.js";
-import { loading, moment, remark, since, errorBox } from "./parts.js";
+import { moment, remark, since } from "./parts.js";
+import { missing, show } from "./states.js";
 import { Strip } from "./strip.js";
 
-const BACKOFF_FACTOR = 5; // delay between reloads, as a multiple of the last one's duration
 const HISTORY_DELAY_MS = 1000; // minimum interval between history requests
 const MAX_EVENTS = 2000; // maximum events on the timeline
 const idOf = (event) => `${event.revision} ${event.instance.id}`;
 const iso = (ms) => new Date(ms).toISOString();
 
-const sleep = (ms) => ms > 0 && new Promise((done) => setTimeout(done, ms));
+const OVERRIDES = {
+  DRAINING: ["Drain", "The instance finishes in-flight requests and receives no new ones."],
+  OUT_OF_SERVICE: ["Take out of service", "The instance receives no requests until restored."],
+};
 
 export function service(page, parts) {
   const name = parts[1];
   const namespace = here().query.get("namespace") ?? "default";
   const basePath = path("services", name);
-  const stop = new AbortController();
   const rows = new Rows();
   const strip = new Strip(page);
-  let summary = null;
-  let instances = new Map();
-  let past = null;
-  let beginning = []; // the instances at the start of the timeline
-  let pastProblem = null;
-  let problem = null;
-  let nextLoadMs = 0; // the earliest time of the next reload
-  let isLoading = false;
-  let isOutdated = false;
-  let pastTimer = 0;
-  let pendingLoad = null; // the promise of the current load
+  const present = page.load(loadPresent, { topics: { services: name, namespace } });
+  let history = null; // it is loaded after the instances, and again whenever they have changed
 
-  const get = (tail, query) =>
-    request(basePath + tail, { query: { namespace, ...query }, signal: stop.signal });
-
-  const follow = (revision) => page.follow({ services: name, namespace }, revision);
-
-  async function load() {
-    isOutdated = true;
-    if (isLoading) return pendingLoad;
-    isLoading = true;
-    while (isOutdated) {
-      // Throttle reloads, because a service with thousands of instances changes constantly.
-      await sleep(nextLoadMs - performance.now());
-      const startMs = performance.now();
-      isOutdated = false;
-      try {
-        const items = new Map();
-        let after = "";
-        do {
-          const response = await get("", { after });
-          for (const each of response.instances) items.set(each.id, each);
-          summary = response.summary;
-          follow(response.revision);
-          after = response.next;
-        } while (after);
-        instances = items;
-        problem = null;
-      } catch (error) {
-        if (error.name === "AbortError") return;
-        if (error.status === 404) {
-          [summary, instances] = [null, new Map()];
-          follow();
-        }
-        problem = error;
+  /** Returns the instances. A service without any has no summary. */
+  async function loadPresent(signal) {
+    const data = { summary: null, instances: new Map(), revision: 0 };
+    try {
+      for await (const each of pages(basePath, { query: { namespace }, signal })) {
+        for (const instance of each.instances) data.instances.set(instance.id, instance);
+        data.summary = each.summary;
+        data.revision ||= each.revision;
       }
-      nextLoadMs = performance.now() + BACKOFF_FACTOR * (performance.now() - startMs);
-      page.draw();
+    } catch (error) {
+      if (error.code !== "not_found") throw error;
+      data.instances.clear();
     }
-    isLoading = false;
+    history?.invalidate();
+    history ??= page.load(loadHistory, { pauseMs: HISTORY_DELAY_MS });
+    return data;
   }
 
-  async function loadPast() {
+  /** Returns the `past`, its range, and the instances at its `beginning`. */
+  async function loadHistory(signal) {
+    const get = (query) =>
+      request(`${basePath}/history`, { query: { namespace, ...query }, signal });
     const rangeMs = strip.rangeMs();
+    const loaded = history.data;
     // Scanning hours of history is expensive, so extend the loaded history if possible.
-    const loaded = strip.loadedMs === rangeMs && past && past.events.length < MAX_EVENTS &&
-      Date.now() - past.from < 1.1 * rangeMs ? past : null;
-    strip.loadedMs = rangeMs;
-    const from = loaded ? (loaded.events.at(-1)?.ms ?? loaded.from) - 1 : Date.now() - rangeMs;
-    try {
-      const response = await get("/history", { since: iso(from), limit: MAX_EVENTS });
-      const events = response.events.map(event);
-      if (loaded && !response.more) {
-        const before = new Set(loaded.events.map(idOf));
-        const more = events.filter((each) => !before.has(idOf(each)));
-        past = new Past(loaded.from, beginning, [...loaded.events, ...more]);
-      } else {
-        // If the response was truncated, start the timeline at its first event.
-        const first = response.more ? events[0].ms : from;
-        beginning = await stateAt(first, millis(response.kept_since));
-        past = new Past(first, beginning, events);
-      }
-      pastProblem = null;
-    } catch (error) {
-      if (error.name === "AbortError") return;
-      pastProblem = error;
+    const past = loaded?.rangeMs === rangeMs && loaded.past.events.length < MAX_EVENTS &&
+      Date.now() - loaded.past.from < 1.1 * rangeMs ? loaded.past : null;
+    const from = past ? (past.events.at(-1)?.ms ?? past.from) - 1 : Date.now() - rangeMs;
+    const response = await get({ since: iso(from), limit: MAX_EVENTS });
+    const events = response.events.map(event);
+    if (past && !response.more) {
+      const known = new Set(past.events.map(idOf));
+      const all = [...past.events, ...events.filter((each) => !known.has(idOf(each)))];
+      return { ...loaded, past: new Past(past.from, loaded.beginning, all) };
     }
-    page.draw();
+    // If the response was truncated, start the timeline at its first event.
+    const first = response.more ? events[0].ms : from;
+    // Before the retained history, only the instances that have not changed since are known.
+    const beginning = first >= millis(response.kept_since)
+      ? (await get({ at: iso(first) })).instances
+      : [...present.data?.instances.values() ?? []]
+        .filter((each) => millis(each.changed_at) < first);
+    return { rangeMs, beginning, past: new Past(first, beginning, events) };
   }
 
-  /** Returns the instances at `ms`. Before the retained history, returns those unchanged since. */
-  async function stateAt(ms, oldestMs) {
-    if (ms >= oldestMs) return (await get("/history", { at: iso(ms) })).instances;
-    await pendingLoad;
-    return [...instances.values()].filter((each) => millis(each.changed_at) < ms);
+  async function override(instance, status, reason) {
+    const route = `${basePath}/${path("instances", instance.id, "status")}`;
+    const body = { status, reason: reason || undefined, expected: instance.override ?? "" };
+    const response = await request(route, { method: "POST", query: { namespace }, body });
+    const { status: actual, routable } = response.instance;
+    page.notify(status !== "UP" ? `${instance.id} is ${statusWord(actual)}`
+      : routable ? `${instance.id} is back in service`
+      : `${instance.id} is restored, but is still ${statusWord(actual)} and receives no requests`);
+    present.refresh();
   }
 
-  function changed() {
-    pendingLoad = load();
-    pastTimer ||= setTimeout(() => {
-      pastTimer = 0;
-      loadPast();
-    }, past ? HISTORY_DELAY_MS : 0);
-  }
-
-  async function setStatus(instance, status) {
-    const words = {
-      DRAINING: ["Drain", "The instance finishes in-flight requests and receives no new ones."],
-      OUT_OF_SERVICE: ["Take out of service", "The instance receives no requests until restored."],
-    }[status];
-    let reason;
-    if (words) {
-      const form = await page.confirm({
-        title: `${words[0]} ${instance.id}?`,
-        text: words[1],
-        fields: h("label", {}, "Reason (visible to other users)",
-          h("input", { name: "reason", maxlength: 200, placeholder: "e.g. kernel upgrade" })),
-        yes: words[0],
-      });
-      if (!form) return;
-      reason = form.reason;
+  function setStatus(instance, status) {
+    if (status === "UP") {
+      page.notify(`Restoring ${instance.id}…`);
+      override(instance, status)
+        .catch((error) => page.notify(`${error.message} ${error.advice}`, true));
+      return;
     }
-    try {
-      await request(`${basePath}/${path("instances", instance.id, "status")}`, {
-        method: "POST", query: { namespace },
-        body: { status, reason: reason || undefined, expected: instance.override ?? "" },
-      });
-      page.notify(`${instance.id} is ${words ? statusWord(status) : "back in service"}`);
-    } catch (error) {
-      page.notify(`${error.message} ${error.advice}`, true);
-    }
-    changed();
+    const [verb, text] = OVERRIDES[status];
+    page.confirm({
+      title: `${verb} ${instance.id}?`,
+      text,
+      fields: h("label", {}, "Reason (visible to other users)",
+        h("input", { name: "reason", maxlength: 200, placeholder: "e.g. kernel upgrade" })),
+      yes: verb,
+      progress: "Applying…",
+      action: ({ reason }) => override(instance, status, reason),
+    });
   }
 
-  changed();
+  function content({ summary, instances }) {
+    const past = history.data?.past ?? null;
+    if (!summary && past?.events.length === 0) {
+      const message = `${name} has no current or recent instances.`;
+      return [h("h1", {}, name), h("p", { class: "empty" }, message)];
+    }
+    const at = strip.moment();
+    // The present must not stand in for a time whose history has not been loaded.
+    if (at !== null && past === null) return missing(history);
+    if (at !== null && at < past.from) return beforeHistory(past);
+    if (past) strip.extend(past);
+    const then = at === null ? null : past.at(at);
+    const rowData = listed(instances, then);
+    const chosen = here().query.get("instance");
+    const routable = rowData.filter((each) => each.routable).length;
+    return h("div", { class: "service", style: { "--at": strip.position(past) } },
+      h("header", { class: "title" },
+        h("h1", {}, name, namespace !== "default" && h("small", {}, namespace)),
+        h("p", { class: routable ? "" : "critical" }, verdict(rowData.length, routable, then, at))),
+      summary?.guard && selfPreservation(summary),
+      h("section", { class: "past", "aria-label": "Timeline" },
+        show(history, () => strip.draw(past, inWords(counted(rowData))))),
+      h("div", { class: "halves" },
+        h("section", { "aria-label": "Instances" },
+          rowData.length === 0 && h("p", { class: "empty" }, "No instances."),
+          rows.draw(rowData, innerWidth < 760 ? 62 : 44,
+            (each) => row(each, past, chosen), { class: "instances" })),
+        chosen
+          ? instancePanel(page, {
+            id: chosen, then, at, past, setStatus, instance: instances.get(chosen),
+          })
+          : changes(past, at)));
+  }
 
   return {
     title: () => name,
-    close() {
-      stop.abort();
-      clearTimeout(pastTimer);
-    },
-    reload() {
-      strip.loadedMs = 0;
-      changed();
-    },
-    onEvent: (kind) => kind === "services" && changed(),
     moved() {
-      if (past && strip.rangeMs() !== strip.loadedMs) loadPast();
+      if (history && strip.rangeMs() !== history.data?.rangeMs) history.refresh();
     },
     pressed(event) {
+      if (history?.data && event.key.startsWith("Arrow")) strip.pressed(history.data.past, event);
       if (event.key !== "Escape") return;
       const { query } = here();
       if (query.get("instance")) amend({ instance: "" });
       else if (query.get("at")) amend({ at: "" });
       else location.hash = link(["services"]);
     },
-    draw() {
-      const { query } = here();
-      const gone = problem?.status === 404 && past?.events.length > 0;
-      if (problem?.status === 404 && (past || pastProblem) && !gone) {
-        const message = `${name} has no current or recent instances.`;
-        return [crumbs(), h("h1", {}, name), h("p", { class: "empty" }, message)];
-      }
-      if (problem && problem.status !== 404 && !summary) return [crumbs(), errorBox(problem)];
-      if (!summary && !gone) return [crumbs(), loading()];
-      if (past) strip.extend(past);
-      const at = strip.moment();
-      const then = at === null || past === null ? null : past.at(at);
-      const rowData = listed(instances, then);
-      const chosen = query.get("instance");
-      const routable = rowData.filter((each) => each.routable).length;
-      return h("div", { class: "service", style: { "--at": strip.position(past) } },
-        crumbs(),
-        h("header", { class: "title" },
-          h("h1", {}, name, namespace !== "default" && h("small", {}, namespace)),
-          h("p", { class: routable ? "" : "critical" },
-            verdict(rowData.length, routable, then, at))),
-        summary?.guard && selfPreservation(summary),
-        strip.draw(past, pastProblem, rowData.length ? inWords(counted(rowData)) : "no instances"),
-        h("div", { class: "halves" },
-          h("section", { "aria-label": "Instances" },
-            rowData.length === 0 && h("p", { class: "empty" }, "No instances."),
-            rows.draw(rowData, innerWidth < 760 ? 62 : 44,
-              (each) => row(each, past, chosen), { class: "instances" })),
-          chosen
-            ? instancePanel(page, {
-              id: chosen, then, at, past, setStatus, instance: instances.get(chosen),
-            })
-            : changes(past, at)));
-
-      function crumbs() {
-        return h("nav", { class: "crumbs", "aria-label": "Back" },
-          h("a", { href: link(["services"]) }, icon("back"), "Services"));
-      }
-    },
+    draw: () => [
+      h("nav", { class: "crumbs", "aria-label": "Back" },
+        h("a", { href: link(["services"]) }, icon("back"), "Services")),
+      show(present, content),
+    ],
   };
 }
 
@@ -243,6 +189,10 @@ function verdict(total, routable, then, at) {
   return isNow ? message[0].toUpperCase() + message.slice(1) : `At ${clock(at)}, ${message}`;
 }
 
+const beforeHistory = (past) =>
+  remark("The timeline starts at ", moment(past.from), ", so this time cannot be shown. ",
+    h("button", { class: "link", onclick: () => amend({ at: "" }) }, "Back to now"));
+
 function selfPreservation({ guard }) {
   const held = `${guard.held} of ${count(guard.total, "instance")}`;
   return remark(`Self-preservation is active: ${held} missed their heartbeats together, `,
@@ -262,8 +212,8 @@ function row(each, past, chosen) {
     h("span", { class: "name" }, h("b", {}, each.id), h("small", {}, target(each))),
     badge(each.status, each.stale && " (stale)"),
     statusBand(past, each.id),
-    h("span", { class: "why", title: each.reason?.text },
-      each.routable && !each.stale ? few(each) : each.reason?.text),
+    h("span", { class: "why", title: reasonText(each.reason) },
+      each.routable && !each.stale ? few(each) : reasonText(each.reason)),
     h("span", { class: "since" }, each.changed ? since(each.changed) : "")));
 }
 

@@ -1,115 +1,76 @@
 // The service list, least healthy first.
 
-import { request } from "../api.js";
+import { pages } from "../api.js";
 import { h } from "../dom.js";
 import { Rows } from "../rows.js";
 import { bar, inWords, routable } from "../status.js";
 import { amend, amended, here, link } from "../where.js";
 import { byName, count, number } from "../words.js";
-import { errorBox, headline, loading, search } from "./parts.js";
+import { headline, search } from "./parts.js";
+import { none, show } from "./states.js";
 
 const FIRST_PAGE = 100; // enough to fill the largest screen; the rest is loaded afterwards
-const PAGE_SIZE = 5000; // services per later request
 const ORDER = { failing: 0, impaired: 1, well: 2 };
 const idOf = (each) => `${each.namespace}/${each.service}`;
 
 export function services(page) {
-  const byId = new Map();
   const rows = new Rows();
-  let total = null;
-  let isComplete = false;
-  let problem = null;
-  let sorted = null;
-  let seen = new Set(); // the services seen during the current full load
-  const stop = new AbortController();
-
-  async function load() {
-    try {
-      let after = "";
-      let limit = byId.size ? PAGE_SIZE : FIRST_PAGE;
-      seen = new Set();
-      do {
-        const query = { limit, after };
-        const response = await request("services", { query, signal: stop.signal });
-        for (const each of response.services) {
-          byId.set(idOf(each), each);
-          seen.add(idOf(each));
-        }
-        total = response.total;
-        page.follow({ services: "*" }, response.revision);
-        after = response.next;
-        limit = PAGE_SIZE;
-        changed();
-      } while (after);
-      for (const id of byId.keys()) if (!seen.has(id)) byId.delete(id);
-      isComplete = true;
-      problem = null;
-    } catch (error) {
-      if (error.name === "AbortError") return;
-      problem = error;
-    }
-    changed();
-  }
-
-  function changed() {
-    sorted = null;
-    page.draw();
-  }
-
-  function order() {
-    sorted ??= [...byId.values()].sort(
-      (a, b) => ORDER[a.health] - ORDER[b.health] ||
-        byName(a.service, b.service) || byName(a.namespace, b.namespace),
-    );
-    return sorted;
-  }
-
-  load();
+  const list = page.load(load, { topics: { services: "*" }, apply });
 
   return {
     title: () => "Services",
-    close: () => stop.abort(),
-    reload: load,
-    onEvent(kind, data) {
-      if (kind !== "services") return;
-      for (const each of data.services) {
-        byId.set(idOf(each), each);
-        seen.add(idOf(each));
-      }
-      for (const each of data.gone) byId.delete(idOf(each));
-      if (isComplete) total = byId.size;
-      changed();
-    },
-    draw() {
-      if (total === null) return problem ? errorBox(problem) : loading();
-      if (total === 0) return none();
-      const { query } = here();
-      const filter = query.get("filter") ?? "";
-      const health = query.get("health") ?? "";
-      const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
-      const all = order();
-      const matches = all.filter(
-        (each) => (!health || each.health === health) && words.every((word) => has(each, word)),
-      );
-      const many = new Set(all.map((each) => each.namespace)).size > 1;
-      const height = innerWidth < 760 ? 62 : 42;
-      return h("div", { class: "services" },
-        head(all, total, isComplete),
-        h("div", { class: "tools" },
-          search("Filter", filter, "Type to filter: name, tag, version, zone, status",
-            (text) => amend({ filter: text })),
-          h("span", { class: "match-count", role: "status" },
-            words.length || health ? `${number(matches.length)} of ${number(total)}` : "")),
-        h("div", { class: "row heading", "aria-hidden": "true" },
-          h("span", {}, "Service"), h("span", {}, "Health"), h("span", {}, "Routable"),
-          h("span", {}, "Versions"), h("span", {}, "Zones")),
-        matches.length
-          ? rows.draw(matches, height, (each) => row(each, many), { "aria-label": "Services" })
-          : h("p", { class: "empty" }, "No matching services. ",
-              h("button", { class: "link", onclick: () => amend({ filter: "", health: "" }) },
-                "Show all")));
-    },
+    draw: () => show(list, (data) => (data.total === 0 ? welcome(page) : table(data, rows))),
   };
+}
+
+async function load(signal, preview) {
+  const byId = new Map();
+  let revision = 0; // that of the first page, so that the stream has all later changes
+  for await (const each of pages("services", { firstLimit: FIRST_PAGE, signal })) {
+    for (const service of each.services) byId.set(idOf(service), service);
+    revision ||= each.revision;
+    if (each.next) preview({ byId, total: each.total, isComplete: false, sorted: null });
+  }
+  return { byId, total: byId.size, isComplete: true, sorted: null, revision };
+}
+
+function apply(data, { services: changed, gone }) {
+  for (const each of changed) data.byId.set(idOf(each), each);
+  for (const each of gone) data.byId.delete(idOf(each));
+  data.total = data.byId.size;
+  data.sorted = null;
+}
+
+function table(data, rows) {
+  data.sorted ??= [...data.byId.values()].sort(
+    (a, b) => ORDER[a.health] - ORDER[b.health] ||
+      byName(a.service, b.service) || byName(a.namespace, b.namespace),
+  );
+  const { sorted: all, total, isComplete } = data;
+  const { query } = here();
+  const filter = query.get("filter") ?? "";
+  const health = query.get("health") ?? "";
+  const words = filter.toLowerCase().split(/\s+/).filter(Boolean);
+  const matches = all.filter(
+    (each) => (!health || each.health === health) && words.every((word) => has(each, word)),
+  );
+  const many = new Set(all.map((each) => each.namespace)).size > 1;
+  const height = innerWidth < 760 ? 62 : 42;
+  return h("div", { class: "services" },
+    head(all, total, isComplete),
+    h("div", { class: "tools" },
+      search("Filter", filter, "Type to filter: name, tag, version, zone, status",
+        (text) => amend({ filter: text })),
+      h("span", { class: "match-count", role: "status" },
+        words.length || health ? `${number(matches.length)} of ${number(total)}` : "")),
+    h("div", { class: "row heading", "aria-hidden": "true" },
+      h("span", {}, "Service"), h("span", {}, "Health"), h("span", {}, "Routable"),
+      h("span", {}, "Versions"), h("span", {}, "Zones")),
+    matches.length
+      ? rows.draw(matches, height, (each) => row(each, many), { "aria-label": "Services" })
+      : h("p", { class: "empty" }, "No matching services. ",
+          h("button", { class: "link", onclick: () => amend({ filter: "", health: "" }) },
+            "Show all")));
 }
 
 const searchIndex = new WeakMap();
@@ -177,7 +138,8 @@ function topNames(counts) {
   ];
 }
 
-function none() {
+function welcome(page) {
+  if (page.overview?.is_restricted) return headline("neutral", none(page, "services"));
   return h("section", { class: "welcome" },
     h("h1", {}, "No services yet"),
     h("p", {}, "Services appear here as soon as they are registered:"),

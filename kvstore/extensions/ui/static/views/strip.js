@@ -14,7 +14,6 @@ export class Strip {
   #page;
   #dragged = null; // the time under the pointer during a drag
   #chart = { past: null, until: 0, paths: [] };
-  loadedMs = 0; // the range that has been loaded
 
   constructor(page) {
     this.#page = page;
@@ -52,15 +51,11 @@ export class Strip {
     return Math.min(1, Math.max(0, (at - past.from) / (past.until - past.from)));
   }
 
-  draw(past, problem, summary) {
-    if (!past) {
-      return h("section", { class: "past" },
-        problem && h("p", { class: "empty" }, problem.message));
-    }
+  draw(past, summary) {
     const at = this.moment();
     const { ticks, step } = marks(past.from, past.until, innerWidth < 760 ? 4 : 9);
     const range = this.rangeMs();
-    return h("section", { class: "past", "aria-label": "Timeline" },
+    return [
       h("div", { class: "ranges" },
         h("span", { class: "now" }, at === null
           ? (innerWidth < 500 ? "Drag" : "Drag to view past states")
@@ -85,7 +80,7 @@ export class Strip {
         onpointermove: (event) => this.#dragged !== null && this.#drag(past, event),
         onpointerup: () => this.#drop(),
         onpointercancel: () => this.#drop(),
-        onkeydown: (event) => this.#pressed(past, event),
+        onkeydown: (event) => this.pressed(past, event),
       },
       h("svg", { viewBox: "0 0 1000 100", preserveAspectRatio: "none", "aria-hidden": "true" },
         this.#paths(past).map((each) =>
@@ -93,7 +88,8 @@ export class Strip {
       h("span", { class: "cursor" }, h("b", {}, at === null ? "now" : clock(at)))),
       h("div", { class: "axis", "aria-hidden": "true" }, ticks.map((each) =>
         h("span", { key: each, style: { left: `${(100 * this.#share(past, each)).toFixed(2)}%` } },
-          mark(each, step)))));
+          mark(each, step)))),
+    ];
   }
 
   #paths(past) {
@@ -126,7 +122,7 @@ export class Strip {
   }
 
   /** Handles the keyboard. Arrow keys jump between changes. */
-  #pressed(past, event) {
+  pressed(past, event) {
     const at = this.moment() ?? past.until;
     const to = {
       ArrowLeft: () => past.times.findLast((each) => each < at) ?? past.from,

@@ -4,10 +4,12 @@ import { request } from "../api.js";
 import { h } from "../dom.js";
 import { amend, here } from "../where.js";
 import { bytes, count, number, percent } from "../words.js";
-import { errorBox, headline, loading, poll, remark, search, sortHeading } from "./parts.js";
+import { headline, remark, search, sortHeading } from "./parts.js";
+import { show } from "./states.js";
 
 const POLL_MS = 10_000;
 const POLL_FACTOR = 25; // a report may count every key, so a slow one is requested less often
+const TIMEOUT_MS = 60_000;
 const ROWS_MAX = 100;
 const NEARLY_FULL = 0.8;
 const COLUMNS = {
@@ -16,32 +18,26 @@ const COLUMNS = {
 };
 
 export function usage(page) {
-  const delayMs = (tookMs) => Math.max(POLL_MS, POLL_FACTOR * tookMs);
-  const report = poll(page, delayMs, (signal) => request("usage", { signal }));
-  page.follow({});
+  const report = page.load((signal) => request("usage", { signal, timeoutMs: TIMEOUT_MS }),
+    { pollMs: (tookMs) => Math.max(POLL_MS, POLL_FACTOR * tookMs) });
 
-  return {
-    title: () => "Usage",
-    close: report.stop,
-    draw() {
-      const { data, problem } = report;
-      if (data === null) return problem ? errorBox(problem) : loading();
-      const filter = here().query.get("filter") ?? "";
-      const words = filter.toLowerCase().split(/\s+/);
-      const matches = data.usage.filter((row) =>
-        words.every((word) => `${row.kind} ${nameOf(row)}`.toLowerCase().includes(word)));
-      const missing = data.missing_members.join(", ");
-      return h("div", { class: "usage" },
-        head(data.usage),
-        problem && errorBox(problem),
-        missing && remark(`The watches and requests of ${missing} are missing.`),
-        h("div", { class: "tools" },
-          search("Filter", filter, "Type to filter: name, kind", (text) => amend({ filter: text })),
-          h("span", { class: "match-count", role: "status" },
-            `${Math.min(matches.length, ROWS_MAX)} of ${number(data.usage.length)}`)),
-        table(matches));
-    },
-  };
+  return { title: () => "Usage", draw: () => show(report, content) };
+}
+
+function content(data) {
+  const filter = here().query.get("filter") ?? "";
+  const words = filter.toLowerCase().split(/\s+/);
+  const matches = data.usage.filter((row) =>
+    words.every((word) => `${row.kind} ${nameOf(row)}`.toLowerCase().includes(word)));
+  const missing = data.missing_members.join(", ");
+  return h("div", { class: "usage" },
+    head(data.usage),
+    missing && remark(`The watches and requests of ${missing} are missing.`),
+    h("div", { class: "tools" },
+      search("Filter", filter, "Type to filter: name, kind", (text) => amend({ filter: text })),
+      h("span", { class: "match-count", role: "status" },
+        `${Math.min(matches.length, ROWS_MAX)} of ${number(data.usage.length)}`)),
+    table(matches));
 }
 
 const nameOf = (row) => row.name || "(no user)";

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from kvstore import __version__
 from kvstore.client import config
@@ -30,6 +31,7 @@ from tests.support.tools import require
 from tests.support.ui.browser import Tab, browser
 from tests.support.ui.shop import open_shop, wall_clock
 from tests.support.ui.site import site
+from tests.support.ui.views import POLICY, SAMPLES, VIEWS, until_state, until_text
 from tests.unit.registry.cluster import payment, register
 from tests.unit.store.member.nodes import get, put
 
@@ -154,40 +156,48 @@ async def test_config_history_shows_differences(tmp_path: Path) -> None:
             assert await tab.run("document.querySelectorAll('main img').length") == 0
             await tab.click("tbody tr:last-child a")
             await tab.until("document.querySelectorAll('.difference').length == 100")
-            await tab.click(".changes p:last-child a")
+            await tab.click(".changed-keys p:last-child a")
             await tab.until("document.querySelectorAll('.difference').length == 51")
             await tab.run("location.hash = '#/config?prefix=/shop/&version=7'")
             await tab.until("document.querySelector('.remark')?.innerText.includes('Version 7')")
             assert await tab.run("document.querySelectorAll('.difference').length") == 0
 
 
-DISCONNECTED = """(async () => {
-  const { cluster } = await import(new URL("ui/-/views/cluster.js", document.baseURI));
-  const members = [{ id: "1", name: "n1", connected: false, answers: false }];
-  const { fetch } = window;
-  window.fetch = async () => new Response(JSON.stringify({ members, alarms: [] }));
-  const view = await new Promise((loaded) => {
-    const opened = cluster({ draw: () => loaded(opened), follow() {} });
-  });
-  view.close();
-  window.fetch = fetch;
-  return JSON.stringify(view.draw()).includes('"unreachable"');
-})()"""
-
-
-@pytest.mark.nightly
 @in_real_time("drives a browser")
-async def test_cluster_view_renders_a_disconnected_member(tmp_path: Path) -> None:
+async def test_invalid_policy_is_reported(tmp_path: Path) -> None:
     require("chromium")
-    async with site(tmp_path) as frontends, open_ui(frontends) as tab:
-        await tab.until("document.querySelector('h1')")
-        assert await tab.run(DISCONNECTED)
+    async with site(tmp_path) as frontends:
+        policy = json.dumps(yaml.safe_load(POLICY.replace("DENY", "DENI"))).encode()
+        node = (await frontends.world.leader()).member
+        await put(node, b"/kvstore/mesh/authorizationpolicy/default/no-admin", policy)
+        async with open_ui(frontends, "mesh") as tab:
+            await until_text(tab, "1 policy is invalid", ".headline.critical")
+            await until_text(tab, "AuthorizationPolicy default/no-admin is invalid", ".invalid")
+            assert "No policies" not in await tab.text()
 
 
-VIEWS = (
-    *("services", "services/s-0", "mesh", "gateway", "keys", "keys/greeting"),
-    *("config", "usage", "cluster"),
-)
+@in_real_time("drives a browser")
+async def test_restored_instance_that_is_down(tmp_path: Path) -> None:
+    require("chromium")
+    async with site(tmp_path) as frontends:
+        registry = await frontends.world.leader()
+        await register(registry.member, instance := payment(1, ttl_s=600))
+        output = {"name": "ready", "output": "", "checked_at": "2026-01-01T12:00:00Z"}
+        await registry.service.check_result(instance.name, Status.DOWN, output, "failed")
+        await registry.service.override(instance.name, Status.DRAINING)
+        async with open_ui(frontends, "services/payment?instance=payment-1") as tab:
+            await tab.click(".actions .main")
+            await until_text(tab, "payment-1 is restored, but is still down", ".notices")
+            await until_text(tab, ": restored", ".verdict small")
+            await until_text(tab, "restored", ".changes b")
+            await tab.press("ArrowLeft")  # The timeline has never had the focus.
+            await tab.press("ArrowLeft")
+            await until_text(tab, "Not routable at", ".verdict")
+            await until_text(tab, "at least every 600 s", ".facts")
+            await tab.run("location.hash = '#/services/payment?at=2020-01-01T00:00:00Z'")
+            await until_text(tab, "this time cannot be shown")
+
+
 SEEN = """new MutationObserver(() => {
   if (!window.seenAt && document.querySelector('li a.row')) window.seenAt = performance.now();
 }).observe(document, {childList: true, subtree: true});"""
@@ -199,6 +209,8 @@ SEEN = """new MutationObserver(() => {
 async def test_every_view_with_few_and_many_services(tmp_path: Path, services: int) -> None:
     """Checks for errors and overflow at desktop and phone sizes, in light and dark mode."""
     require("chromium")
+    paths = {name: sample.path for name, sample in SAMPLES.items()}
+    paths |= {"service": "services/s-0", "key": "keys/greeting"}
     async with site(tmp_path) as frontends:
         registry = await frontends.world.leader()
         node, service = registry.member, registry.service
@@ -215,14 +227,14 @@ async def test_every_view_with_few_and_many_services(tmp_path: Path, services: i
             for width, height, dark in ((1280, 800, False), (390, 780, True)):
                 await tab.set_viewport(width=width, height=height, dark=dark)
                 for view in VIEWS:
-                    if view == "services/s-0" and not services:
-                        continue
-                    await tab.run(f"location.hash = '#/{view}'")
-                    await tab.until("document.querySelector('main h1, main .tree, main .empty')")
-                    await tab.until("!document.querySelector('.loading')")
+                    await tab.run(f"location.hash = '#/{paths[view]}'")
+                    await tab.run("new Promise((done) => requestAnimationFrame(done))")
+                    await until_state(tab, "current")
                     assert await tab.run("document.documentElement.scrollWidth") <= width, view
                     assert await tab.run("document.querySelectorAll('main img').length") == 0
             if not services:
+                assert all("status of 404" in each for each in tab.console_errors)
+                tab.console_errors.clear()
                 return
             await tab.run("location.hash = '#/services'")
             await tab.until("document.querySelector('li a.row')")
@@ -380,8 +392,11 @@ async def test_writes_change_only_what_the_user_changed(tmp_path: Path) -> None:
         return kv.value, kv.lease
 
     async def fails(title: str, message: str) -> None:
-        await confirm_dialog(tab, title)
-        await tab.until(f"document.querySelector('.notice.bad')?.innerText.includes('{message}')")
+        await until_text(tab, title, "dialog h2")
+        await tab.click("dialog footer button:last-child")
+        await until_text(tab, message, "dialog [role=alert]")
+        await tab.click("dialog footer button")
+        await tab.until("!document.querySelector('dialog')")
 
     async with site(tmp_path) as frontends:
         registry = await frontends.world.leader()
@@ -416,7 +431,8 @@ async def test_writes_change_only_what_the_user_changed(tmp_path: Path) -> None:
             await tab.mouse("mousePressed", x, y)
             await tab.mouse("mouseReleased", 1, y)  # a selection that ends outside the dialog
             await tab.click("dialog .main")
-            await tab.until("document.querySelector('.notice.bad')")
+            await until_text(tab, "The key exists", "dialog")
+            tab.accepts_questions = True
             await tab.until("document.querySelector('dialog textarea')?.value == 'new'")
             await tab.mouse("mousePressed", 1, y)
             await tab.mouse("mouseReleased", 1, y)
@@ -438,7 +454,7 @@ async def test_writes_change_only_what_the_user_changed(tmp_path: Path) -> None:
             await tab.click("[aria-label=Delete]")
             await put(node, b"a", b"newer")
             await tab.until("document.querySelector('.value').innerText == 'newer'")
-            await confirm_dialog(tab, "Delete a?")
+            await fails("Delete a?", "modified")
             await until_async(lambda: len(tab.console_errors) == 3)
             assert await stored() == (b"newer", 0)
 
@@ -456,61 +472,56 @@ async def test_writes_change_only_what_the_user_changed(tmp_path: Path) -> None:
             tab.console_errors.clear()
 
 
-LATE = """(async () => {
-  const { services } = await import(new URL("ui/-/views/services.js", document.baseURI));
-  const line = (service) => ({ namespace: "default", service, health: "well", instances: 1,
-    routable: 1, counts: { UP: 1 }, versions: {}, zones: {}, tags: [], guard: null });
-  const pause = () => new Promise((done) => setTimeout(done, 20));
-  const requests = [];
-  const { fetch } = window;
-  window.fetch = () => new Promise((resolve) =>
-    requests.push((body) => resolve(new Response(JSON.stringify(body)))));
-  const view = services({ draw() {}, follow() {} });
-  requests[0]({ revision: 1, total: 2, services: [line("a")], next: "a" });
-  while (requests.length < 2) await pause();
-  view.onEvent("services", { services: [line("late")], gone: [] });
-  requests[1]({ revision: 1, total: 2, services: [line("b")], next: "" });
-  await pause();
-  window.fetch = fetch;
-  return JSON.stringify(view.draw()).includes('"late"');
-})()"""
-
-
-LEFT = """(async () => {
-  const { KeyPanel } = await import(new URL("ui/-/views/key.js", document.baseURI));
-  const { fetch } = window;
-  const followed = [], requests = [];
-  window.fetch = () => new Promise((resolve) => requests.push(resolve));
-  const panel = new KeyPanel({ draw() {}, follow: (topics) => followed.push(topics) });
-  panel.show("config/a");
-  panel.show("");
-  for (const resolve of requests) resolve(new Response("{}", { status: 404 }));
-  await new Promise((done) => setTimeout(done, 20));
-  window.fetch = fetch;
-  return JSON.stringify(followed);
-})()"""
-"""A script in which the response for a key arrives after the user has closed its panel."""
-
-
-PACED = """(async () => {
-  const { service } = await import(new URL("ui/-/views/service.js", document.baseURI));
+RESOURCE = """(async () => {
+  const { Resource } = await import(new URL("ui/-/resource.js", document.baseURI));
   const pause = (ms) => new Promise((done) => setTimeout(done, ms));
-  const body = { revision: 1, instances: [], events: [], more: false, kept_since: "", next: "" };
-  const { fetch } = window;
-  let requests = 0;
-  window.fetch = async (url) => {
-    if (!String(url).includes("/history")) requests += 1;
-    await pause(50);
-    return new Response(JSON.stringify(body));
-  };
-  const view = service({ draw() {}, follow() {} }, ["services", "busy"]);
-  for (const deadline = performance.now() + 1000; performance.now() < deadline; await pause(10)) {
-    view.onEvent("services");
-  }
-  view.close();
-  window.fetch = fetch;
-  return requests;
+  %s
 })()"""
+
+LATE = (
+    RESOURCE
+    % """
+  const { revision } = await (await fetch("api/v1/overview")).json();
+  let finish = null;
+  const load = () => new Promise((done) => { finish = () => done({ revision, seen: [] }); });
+  let changes = 0;
+  const options = { topics: { keys: "late" }, apply: (data) => data.seen.push("event") };
+  const resource = new Resource(load, options, () => { changes += 1; });
+  await pause(0);
+  finish();
+  while (changes < 2) await pause(10); // the load, and the start of the stream
+  resource.refresh();
+  await fetch("api/v1/keys/late", { method: "PUT", body: "1" });
+  while (changes < 4) await pause(10);
+  finish();
+  await pause(0);
+  resource.close();
+  return resource.data.seen;"""
+)
+"""A script in which an event arrives during a load that does not reflect it."""
+
+LEFT = (
+    RESOURCE
+    % """
+  const resource = new Resource(() => pause(20).then(() => "data"), {}, () => {});
+  await pause(0);
+  resource.close();
+  await pause(40);
+  return resource.data;"""
+)
+"""A script in which a response arrives after the user has left its view."""
+
+PACED = (
+    RESOURCE
+    % """
+  let loads = 0;
+  const resource = new Resource(() => pause(50).then(() => (loads += 1)), {}, () => {});
+  for (const deadline = performance.now() + 1000; performance.now() < deadline; await pause(10)) {
+    resource.invalidate();
+  }
+  resource.close();
+  return loads;"""
+)
 
 
 @pytest.mark.nightly
@@ -519,8 +530,8 @@ async def test_open_ui_misses_no_update_and_detects_enabled_auth(tmp_path: Path)
     require("chromium")
     async with site(tmp_path) as frontends, open_ui(frontends) as tab:
         await tab.until("document.querySelector('h1')?.innerText == 'No services yet'")
-        assert await tab.run(LATE)
-        assert await tab.run(LEFT) == "[{}]"
+        assert await tab.run(LATE) == ["event"]
+        assert await tab.run(LEFT) is None
         assert await tab.run(PACED) in range(2, 7)
         users = Users(frontends)
         await users.enable()
@@ -535,8 +546,8 @@ async def test_keys_that_a_url_cannot_name(tmp_path: Path) -> None:
     require("chromium")
     async with site(tmp_path) as frontends, open_ui(frontends, "keys") as tab:
         await put((await frontends.world.leader()).member, b"a/../b", b"the value")
-        texts = {"..": "cannot contain", "k" * 9_000: "too long", "a/../b": "the value"}
+        texts = {"..": "does not exist", "k" * 9_000: "too long", "a/../b": "the value"}
         for key, text in texts.items():
             await tab.run(f"location.hash = '#/keys/{key}'")
             await tab.until(f"document.querySelector('.key-panel')?.innerText.includes('{text}')")
-        tab.console_errors.clear()  # caused by the 414 responses
+        tab.console_errors.clear()  # caused by the 404 and 414 responses
