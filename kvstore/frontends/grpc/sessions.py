@@ -11,7 +11,6 @@ from kvstore.security.tokens import digest_of, index_of, new_letters, session_of
 from kvstore.store.member.maintenance.wall_clocks import earliest_clock_ms
 from kvstore.store.member.member import Member
 from kvstore.store.member.users import Principal
-from kvstore.store.statemachine.features import SESSIONS
 
 _RETENTION_MARGIN_S: Final = 3600
 """How long a logout outlives its token, for members that lag or whose clocks are wrong."""
@@ -31,7 +30,7 @@ class Sessions:
 
         Returns the long-lived token itself until all members support sessions.
         """
-        if SESSIONS not in self._member.machine.features:
+        if not self._member.users.has_sessions:
             return secret
         self._authenticator.admit_login(holder.user)
         letters = new_letters()

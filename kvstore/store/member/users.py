@@ -150,6 +150,11 @@ class Users:
         """The index of the last entry in the local log."""
         return self._core.raft.last_index
 
+    @property
+    def has_sessions(self) -> bool:
+        """Whether the feature `SESSIONS` is enabled."""
+        return SESSIONS in self._member.machine.features
+
     def subscribe(self, callback: Callable[[AuthState, Sequence[Login]], None]) -> None:
         """Calls `callback` for each change and login, before any client gets a response."""
 
