@@ -206,3 +206,23 @@ async def test_logout_ends_the_session_of_another_window(tmp_path: Path) -> None
                 await until_text(each, "Log in to kvstore")
                 assert "private" not in await each.text()
             expect_statuses(tab, 401)
+
+
+SLOW = """const { fetch, setTimeout } = window;
+window.setTimeout = (callback, ms) => setTimeout(callback, ms === 10_000 ? 50 : ms);
+window.fetch = async (url, init) => {
+  if (String(url).includes("history")) await new Promise((done) => setTimeout(done, 100));
+  return fetch(url, init);
+};"""
+"""A script with which reading a key takes longer than the first timeout."""
+
+
+@pytest.mark.nightly
+@in_real_time("drives a browser")
+async def test_read_that_outlasts_its_timeout_gets_a_longer_one(tmp_path: Path) -> None:
+    async with site(tmp_path) as frontends:
+        await put((await frontends.world.leader()).member, b"a", b"slow")
+        async with open_ui(frontends, "keys") as tab:
+            await until_state(tab, "current")
+            await tab.run(f"{{ {SLOW} }} location.hash = '#/keys/a'")
+            await tab.until(f"{VALUE} == 'slow'")

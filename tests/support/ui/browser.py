@@ -154,7 +154,12 @@ class Tab:
         """Waits until an expression is truthy in the page and returns its value."""
 
         async def truthy_values() -> list[Any]:
-            value = await self.run(script)
+            try:
+                value = await self.run(script)
+            except PageError as error:
+                if "navigated or closed" not in str(error):
+                    raise
+                return []  # The page is being reloaded or redirected.
             return [value] if value or value in ({}, []) else []  # DOM elements are returned as {}
 
         try:

@@ -61,9 +61,10 @@ async def add_samples(client: Client, url: str) -> None:
         await session.post(f"{url}/api/v1/services/payment/instances", json=instance)
 
 
-async def until_state(tab: Tab, *states: str) -> None:
+async def until_state(tab: Tab, *states: str, timeout_s: float = 15.0) -> None:
     """Waits until the view is in one of the states."""
-    await tab.until(f"{json.dumps(states)}.includes(document.querySelector('main')?.dataset.state)")
+    state = "document.querySelector('main')?.dataset.state"
+    await tab.until(f"{json.dumps(states)}.includes({state})", timeout_s)
 
 
 async def until_text(tab: Tab, text: str, selector: str = "main") -> None:

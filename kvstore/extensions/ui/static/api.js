@@ -9,8 +9,12 @@ const PAGE_SIZE = 5000;
 
 // A timeout limits how long the member may be silent, so a large response may take longer.
 export const READ_TIMEOUT_MS = 10_000; // a member without a quorum reports that after 7 s
+const READ_TIMEOUT_MAX_MS = 80_000;
 const WRITE_TIMEOUT_MS = 20_000;
 const STREAM_TIMEOUT_MS = 20_000; // an idle stream has a keepalive every 15 s
+
+/** The doubled timeouts of the routes that have timed out, so that a slow read succeeds too. */
+const longerTimeouts = new Map();
 
 /** Turns a message into a sentence, so that its advice can follow it. */
 const sentence = (text) =>
@@ -87,7 +91,9 @@ export async function* events(query, signal) {
 /** Yields the text of a successful response as it arrives. */
 async function* exchange(route, { query, method = "GET", body, headers, signal, timeoutMs }) {
   const url = address(route, query);
-  const limitMs = timeoutMs ?? (method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS);
+  const readMs = longerTimeouts.get(route) ?? READ_TIMEOUT_MS;
+  const limitMs = timeoutMs ?? (method === "GET" ? readMs : WRITE_TIMEOUT_MS);
+  const began = performance.now();
   const silence = new AbortController();
 
   async function inTime(step) {
@@ -96,9 +102,9 @@ async function* exchange(route, { query, method = "GET", body, headers, signal, 
       return await step;
     } catch {
       signal?.throwIfAborted();
-      throw unanswered(silence.signal.aborted
-        ? `The member has not responded for ${limitMs / 1000} s.`
-        : "Cannot reach the member.", method);
+      if (!silence.signal.aborted) throw unanswered("Cannot reach the member.", method);
+      longerTimeouts.set(route, Math.min(2 * readMs, READ_TIMEOUT_MAX_MS));
+      throw unanswered(`The member has not responded for ${limitMs / 1000} s.`, method);
     } finally {
       clearTimeout(timer);
     }
@@ -109,6 +115,7 @@ async function* exchange(route, { query, method = "GET", body, headers, signal, 
     signal: signal ? AbortSignal.any([signal, silence.signal]) : silence.signal,
     ...content(body, headers),
   }));
+  if (performance.now() - began < READ_TIMEOUT_MS / 2) longerTimeouts.delete(route);
   if (!response.ok) {
     const failure = rejection(response.status, await inTime(response.text()), method);
     if (failure.code === "login_needed") for (const callback of loginCallbacks) callback();

@@ -91,7 +91,7 @@ export class Tree {
     const ancestor = children.find((each) => each.isFolder && target.startsWith(each.path));
     const only = folder.expandsOnlyChild && children.length === 1 && children[0].isFolder;
     const next = only ? children[0] : ancestor;
-    folder.expandsOnlyChild = false;
+    if (children.length > 0) folder.expandsOnlyChild = false;
     if (next && !this.isOpen(next.path)) this.open(next.path, only);
     if (!ancestor && target === this.#target) this.#target = "";
   }

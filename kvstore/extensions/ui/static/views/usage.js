@@ -9,7 +9,6 @@ import { show } from "./states.js";
 
 const POLL_MS = 10_000;
 const POLL_FACTOR = 25; // a report may count every key, so a slow one is requested less often
-const TIMEOUT_MS = 60_000;
 const ROWS_MAX = 100;
 const NEARLY_FULL = 0.8;
 const COLUMNS = {
@@ -18,7 +17,7 @@ const COLUMNS = {
 };
 
 export function usage(page) {
-  const report = page.load((signal) => request("usage", { signal, timeoutMs: TIMEOUT_MS }),
+  const report = page.load((signal) => request("usage", { signal }),
     { pollMs: (tookMs) => Math.max(POLL_MS, POLL_FACTOR * tookMs) });
 
   return { title: () => "Usage", draw: () => show(report, content) };
