@@ -209,9 +209,12 @@ async def test_logout_ends_the_session_of_another_window(tmp_path: Path) -> None
 
 
 SLOW = """const { fetch, setTimeout } = window;
-window.setTimeout = (callback, ms) => setTimeout(callback, ms === 10_000 ? 50 : ms);
+let isSlow = false;
+window.setTimeout = (callback, ms) => setTimeout(callback, isSlow && ms === 10_000 ? 50 : ms);
 window.fetch = async (url, init) => {
-  if (String(url).includes("history")) await new Promise((done) => setTimeout(done, 100));
+  isSlow = String(url).includes("history");
+  if (isSlow) await new Promise((done) => setTimeout(done, 100));
+  isSlow = false;
   return fetch(url, init);
 };"""
 """A script with which reading a key takes longer than the first timeout."""

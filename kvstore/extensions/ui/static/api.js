@@ -13,7 +13,7 @@ const READ_TIMEOUT_MAX_MS = 80_000;
 const WRITE_TIMEOUT_MS = 20_000;
 const STREAM_TIMEOUT_MS = 20_000; // an idle stream has a keepalive every 15 s
 
-/** The doubled timeouts of the routes that have timed out, so that a slow read succeeds too. */
+/** The doubled timeout of each kind of request that has timed out, so that slow reads succeed. */
 const longerTimeouts = new Map();
 
 /** Turns a message into a sentence, so that its advice can follow it. */
@@ -91,7 +91,8 @@ export async function* events(query, signal) {
 /** Yields the text of a successful response as it arrives. */
 async function* exchange(route, { query, method = "GET", body, headers, signal, timeoutMs }) {
   const url = address(route, query);
-  const readMs = longerTimeouts.get(route) ?? READ_TIMEOUT_MS;
+  const kind = `${route} ${[...url.searchParams.keys()]}`;
+  const readMs = longerTimeouts.get(kind) ?? READ_TIMEOUT_MS;
   const limitMs = timeoutMs ?? (method === "GET" ? readMs : WRITE_TIMEOUT_MS);
   const began = performance.now();
   const silence = new AbortController();
@@ -103,7 +104,7 @@ async function* exchange(route, { query, method = "GET", body, headers, signal, 
     } catch {
       signal?.throwIfAborted();
       if (!silence.signal.aborted) throw unanswered("Cannot reach the member.", method);
-      longerTimeouts.set(route, Math.min(2 * readMs, READ_TIMEOUT_MAX_MS));
+      longerTimeouts.set(kind, Math.min(2 * readMs, READ_TIMEOUT_MAX_MS));
       throw unanswered(`The member has not responded for ${limitMs / 1000} s.`, method);
     } finally {
       clearTimeout(timer);
@@ -115,7 +116,7 @@ async function* exchange(route, { query, method = "GET", body, headers, signal, 
     signal: signal ? AbortSignal.any([signal, silence.signal]) : silence.signal,
     ...content(body, headers),
   }));
-  if (performance.now() - began < READ_TIMEOUT_MS / 2) longerTimeouts.delete(route);
+  if (performance.now() - began < READ_TIMEOUT_MS / 2) longerTimeouts.delete(kind);
   if (!response.ok) {
     const failure = rejection(response.status, await inTime(response.text()), method);
     if (failure.code === "login_needed") for (const callback of loginCallbacks) callback();
