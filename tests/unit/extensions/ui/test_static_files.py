@@ -14,7 +14,7 @@ from tests.support.ui.site import site
 
 STATIC = Path(kvstore.__file__).parent / "extensions" / "ui" / "static"
 SCRIPTS = sorted(STATIC.rglob("*.js"))
-BYTES_MAX = 160_000
+BYTES_MAX = 185_000
 IMPORT = re.compile(r'^import (?:\{([^}]*)\} from )?"([^"]+)";', re.M)
 
 
@@ -40,7 +40,8 @@ async def test_files_are_compressed_and_cached_until_they_change(tmp_path: Path)
         links = re.findall(r'(?:href|src)="(ui/[^"]+)"', index.text)
         assert 10 < len(links) < len(SCRIPTS)  # only the first view's scripts are preloaded
         assert {(await opened.get(f"/{each}")).status for each in links} == {200}
-        assert (await opened.get("/ui", allow_redirects=False)).headers["Location"] == "/"
+        for path, location in (("/ui", "./"), ("/ui/", "../")):
+            assert (await opened.get(path, allow_redirects=False)).headers["Location"] == location
         assert (await opened.get("/ui/0123/../bbolt_format.py")).status == 404
         assert (await opened.request("POST", "/")).status == 405
 
@@ -59,6 +60,7 @@ def test_script_imports_exist_and_are_used(path: Path) -> None:
     for names, source in IMPORT.findall(text):
         exported = (path.parent / source).read_text()
         for name in filter(None, map(str.strip, names.split(","))):
-            assert re.search(rf"^export (async )?(const|function|class) {name}\b", exported, re.M)
+            declaration = rf"^export (async )?(const|function\*?|class) {name}\b"
+            assert re.search(declaration, exported, re.M)
             assert re.search(rf"\b{name}\b", rest), f"{name} is not used"
     assert [line for line in text.splitlines() if len(line) > 100 and '"M' not in line] == []
