@@ -20,6 +20,19 @@ def _prefix(request: Any, _response: Any) -> Fields:
     return {"key": as_directory(request.prefix), "prefix": True}
 
 
+def _apply(request: Any, response: Any) -> Fields:
+    return _changes(request, response) | {"prune": request.prune}
+
+
+def _rollback(request: Any, response: Any) -> Fields:
+    target = {"to_version": request.number} if request.HasField("number") else {}
+    return _changes(request, response) | target
+
+
+def _is_real_run(request: Any) -> bool:
+    return not request.options.dry_run
+
+
 def _changes(request: Any, response: Any) -> Fields:
     fields = _prefix(request, response)
     if response is not None and response.result.HasField("version"):
@@ -31,7 +44,6 @@ def _changes(request: Any, response: Any) -> Fields:
 
 
 _READ: Final = AuditRule(None, _prefix)
-_CHANGE: Final = AuditRule(CHANGE, _changes, lambda request: not request.options.dry_run)
 
 AUDIT_RULES: Final = AuditRules(
     service_rules(
@@ -40,8 +52,8 @@ AUDIT_RULES: Final = AuditRules(
         Export=_READ,
         ListVersions=_READ,
         GetVersion=_READ,
-        Apply=_CHANGE,
-        Rollback=_CHANGE,
+        Apply=AuditRule(CHANGE, _apply, _is_real_run),
+        Rollback=AuditRule(CHANGE, _rollback, _is_real_run),
         DeleteHistory=AuditRule(CHANGE, _prefix),
     )
 )

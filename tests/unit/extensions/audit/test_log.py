@@ -30,11 +30,19 @@ from kvstore.frontends.grpc.call import MethodTable, UnaryMethod
 from kvstore.frontends.grpc.delayed_calls import AwaitableCall
 from kvstore.frontends.grpc.service import message_types
 from kvstore.pb import (  # noqa: F401 - for message_types
+    config_pb2,
     consul_pb2,
     diagnostics_pb2,
     gateway_pb2,
     identity_pb2,
     mesh_pb2,
+    quotas_pb2,
+    registry_pb2,
+    roles_pb2,
+    secrets_pb2,
+    tokens_pb2,
+    v3election_pb2,
+    v3lock_pb2,
     zookeeper_pb2,
 )
 from kvstore.pb.rpc_pb2 import PutRequest, PutResponse
@@ -47,7 +55,7 @@ READ_NAMES = (
     *("Get", "List", "Range", "Watch", "Check", "Hash", "Explain", "History", "Lint", "Follow"),
     *("Leader", "Observe", "Authorities", "Status", "AuthStatus", "ServerReflectionInfo"),
     *("UserGet", "UserList", "RoleGet", "RoleList", "MemberList", "LeaseLeases", "LeaseTimeToLive"),
-    *("StreamAggregatedResources", "DeltaAggregatedResources", "Report"),
+    *("StreamAggregatedResources", "DeltaAggregatedResources", "Report", "Export"),
     *("Heartbeat", "LeaseKeepAlive", "Ack"),
 )
 """The start of the name of each RPC that stores nothing."""
@@ -128,6 +136,8 @@ UNRECORDED = CONFIDENTIAL | {
     *("leader.name", "leader.rev", "leader.lease", "request_txn"),
     # The response names the resources.
     *("Mesh/Apply.namespace", "Mesh/Delete.namespace"),
+    # The response names the changed keys, and their history has the rest.
+    *("Config/Apply.entries", "Config/Apply.options", "Config/Rollback.options"),
     # Descriptive attributes, and the fields that only the server sets.
     *("zone", "region", "instance.version", "tags", "metadata", "grace_s", "drain_s", "ports.name"),
     *("checks.http", "checks.tcp", "checks.grpc", "interval_ms", "timeout_ms", "healthy_after"),
