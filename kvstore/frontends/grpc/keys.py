@@ -155,8 +155,11 @@ class AsyncKV:
                 return
             request.key = response.kvs[-1].key + b"\0"
 
-    def submit_undo(self, request: rpc_pb2.TxnRequest) -> None:
-        """Submits an idempotent transaction until it is applied.
+    def submit_undo(
+        self, request: rpc_pb2.TxnRequest, otherwise: rpc_pb2.TxnRequest | None = None
+    ) -> None:
+        """Submits an idempotent transaction until it is applied, and then `otherwise` if its
+        comparisons have failed. As a branch, that would count toward the cost of every undo.
 
         Does not wait for the result, so it also works in a canceled task. It runs as the member,
         because the calling user may no longer exist.
@@ -165,7 +168,15 @@ class AsyncKV:
 
         def done(result: Response | None, _error: EtcdError | None) -> None:
             if result is None:
-                _UNDOS.spawn(_retry_undo(member, payload))
+                _UNDOS.spawn(retry())
+            elif (
+                otherwise is not None and not rpc_pb2.TxnResponse.FromString(result.body).succeeded
+            ):
+                self.submit_undo(otherwise)
+
+        async def retry() -> None:
+            if (result := await _retry_undo(member, payload)) is not None:
+                done(result, None)
 
         member.write(CommandKind.TXN, payload, done, MEMBER)
 
@@ -221,11 +232,11 @@ def _events_of(messages: Iterable[bytes]) -> Iterator[tuple[rpc_pb2.ResponseHead
             yield response.header, event
 
 
-async def _retry_undo(member: Member, payload: bytes) -> None:
+async def _retry_undo(member: Member, payload: bytes) -> Response | None:
     while not member.stopped:
         try:
-            await member.write_async(CommandKind.TXN, payload, MEMBER)
-            return
+            return await member.write_async(CommandKind.TXN, payload, MEMBER)
         except EtcdError as error:
             detach(error)
         await asyncio.sleep(UNDO_RETRY_S)
+    return None

@@ -155,6 +155,7 @@ class QueuePosition:
             create_revision=self.revision - 1,
         )
         request = rpc_pb2.TxnRequest(compare=[unchanged(key, self.header.revision)], success=delete)
+        unless_first = None
         if not self._is_candidate:
             # Lock sets no value, so a second version that has one is the client's own put. It could
             # also be a Campaign's takeover, so the first key is spared.
@@ -163,10 +164,9 @@ class QueuePosition:
                 compare(key=key, target=compare.VERSION, version=2),
                 compare(key=key, target=compare.VALUE, result=compare.NOT_EQUAL, value=b""),
             ]
-            unless_first = request.failure.add().request_txn
-            unless_first.compare.append(is_first)
+            unless_first = rpc_pb2.TxnRequest(compare=[is_first])
             unless_first.failure.add(request_txn=rpc_pb2.TxnRequest(compare=is_put, success=delete))
-        self._store.submit_undo(request)
+        self._store.submit_undo(request, otherwise=unless_first)
 
 
 async def enqueue(
