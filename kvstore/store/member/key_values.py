@@ -155,22 +155,29 @@ class KeyValues:
         linearizable: bool,
         caller: Caller | None = None,
         short: bool = False,
+        has_memory: bool = False,
         retry: bool = True,
     ) -> None:
-        """Runs an arbitrary read job on a view. See `Read` for `caller` and `short`. Without
-        `retry`, a leader change fails the read."""
+        """Runs an arbitrary read job on a view. See `Read` for `caller`, `short` and `has_memory`.
+        Without `retry`, a leader change fails the read."""
         if linearizable and retry:
             send = partial(
-                self.read, start, linearizable=True, caller=caller, short=short, retry=False
+                self.read,
+                start,
+                linearizable=True,
+                caller=caller,
+                short=short,
+                has_memory=has_memory,
+                retry=False,
             )
             ElectionRetry(send, done, self._timeout_s).start()
             return
         if linearizable and self._disk.fenced:
             done(None, self._disk.problem)
             return
-        read = Read(start, done, caller, short)
+        read = Read(start, done, caller, short, has_memory)
         if not linearizable and caller is not None and self._member.machine.auth.enabled:
-            read = Read(start, partial(self._retry_denied, read), caller, short)
+            read = Read(start, partial(self._retry_denied, read), caller, short, has_memory)
         if read.queue_key:
             lane = self._work.client(read.queue_key).reads
             if short:
@@ -196,9 +203,8 @@ class KeyValues:
         self, start: Reading[T], *, linearizable: bool, caller: Caller | None = None
     ) -> T:
         """Like `read`, but returns the result or raises the error."""
-        return await awaited(
-            lambda done: self.read(start, done, linearizable=linearizable, caller=caller)
-        )
+        read = partial(self.read, start, linearizable=linearizable, caller=caller)
+        return await awaited(partial(read, has_memory=has_task_reservation()))
 
     def read_txn(
         self,

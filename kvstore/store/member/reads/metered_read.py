@@ -79,6 +79,7 @@ class MeteredRead:
             linearizable=linearizable,
             caller=self._caller,
             short=self._short,
+            has_memory=self._meter.reservation.size_bytes > 0,
             retry=self._retry,
         )
 

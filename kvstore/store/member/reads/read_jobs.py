@@ -52,7 +52,7 @@ class Caller(Protocol):
 class Read:
     """A read and its completion callback."""
 
-    __slots__ = ("caller", "done", "queue_key", "short", "start")
+    __slots__ = ("caller", "done", "has_memory", "queue_key", "short", "start")
 
     def __init__(
         self,
@@ -60,6 +60,7 @@ class Read:
         done: Done[Any],
         caller: Caller | None = None,
         short: bool = False,
+        has_memory: bool = False,
     ) -> None:
         self.start = start
         self.done = done
@@ -67,8 +68,11 @@ class Read:
         """The client, or None for the member itself."""
         self.short = short
         """Whether the read takes only microseconds, which gives it priority."""
+        self.has_memory = has_memory
+        """Whether the memory of its result is reserved. It then starts before the other long reads,
+        because those that wait for memory cannot go on until it has finished."""
         self.queue_key = "" if caller is None else client_name(caller.principal, caller.peer)
-        """The client's user or connection. Reads with the same key start in order."""
+        """The client's user or connection. Other reads with the same key start in order."""
 
     @property
     def is_abandoned(self) -> bool:
@@ -113,7 +117,11 @@ class _FairQueue:
         queue = self._queues.get(name)
         if queue is None:
             queue = self._queues[name] = deque()
-        queue.append(read)
+        if read.has_memory:
+            queue.appendleft(read)
+            self._queues.move_to_end(name, last=False)
+        else:
+            queue.append(read)
         self.length += 1
         if len(queue) == 1 and read.caller is not None:
             self._untried[name] = None

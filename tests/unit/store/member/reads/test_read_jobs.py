@@ -40,6 +40,7 @@ class Reads:
         slices: int = 1,
         slice_s: float = 1.5 * limits.SLICE_S,
         short: bool = False,
+        has_memory: bool = False,
     ) -> None:
         def reading(_view: StateView) -> Iterator[None]:
             for number in range(slices):
@@ -52,7 +53,7 @@ class Reads:
             if error is not None:
                 self.errors[name] = error
 
-        self.jobs.add(Read(reading, done, client, short))
+        self.jobs.add(Read(reading, done, client, short, has_memory))
 
     def run(self) -> list[str]:
         while self.jobs.step():
@@ -115,6 +116,14 @@ def test_clients_are_served_round_robin(reads: Reads, short: bool) -> None:
     reads.add("a", modest, short=short)
     reads.add("b", modest, short=short)
     assert reads.run()[:5] == ["0", "a", "1", "b", "2"]
+
+
+@pytest.mark.parametrize("peers", [1, 50])
+def test_a_read_that_holds_its_memory_starts_first(reads: Reads, peers: int) -> None:
+    for number in range(50):
+        reads.add(f"{number}", Client(f"{number % peers}"))
+    reads.add("granted", Client(f"{49 % peers}"), has_memory=True)
+    assert reads.run()[0] == "granted"
 
 
 def test_one_client_does_not_hold_all_views(reads: Reads) -> None:
