@@ -40,7 +40,12 @@ type KeySpan = tuple[bytes, bytes | None]
 
 def key_json(key: bytes) -> dict[str, str]:
     """Returns a key in human-readable and URL-encoded form."""
-    return {"key": key.decode(errors="backslashreplace"), "path": quote(key, safe="")}
+    return {"key": key.decode(errors="backslashreplace"), "path": _path_of(key)}
+
+
+def _path_of(key: bytes) -> str:
+    """`quote` handles each byte in turn unless all are safe, and nearly every key has a slash."""
+    return quote(key, safe="/").replace("/", "%2F")
 
 
 def key_value_json(kv: Any) -> dict[str, Any]:
@@ -65,7 +70,7 @@ def _revisions_json(create: int, mod: int, version: int, lease: int) -> dict[str
 def _folder(folder: Any) -> dict[str, Any]:
     return {
         "prefix": folder.prefix.decode(errors="backslashreplace"),
-        "path": quote(folder.prefix, safe=""),
+        "path": _path_of(folder.prefix),
         "count": folder.count,
         "more": folder.more,
     }
