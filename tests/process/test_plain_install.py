@@ -53,6 +53,14 @@ version
 completion bash
 put a b
 get a
+history a
+config apply /c --file=rule.yaml
+config diff /c --file=rule.yaml
+config export /c --format=env
+config history /c
+config show /c
+config rollback /c
+config delete-history /c
 watch a --rev=1 -> PUT
 del b
 txn -> standard input

@@ -14,10 +14,11 @@ from kvstore.agent.kubernetes.access import load_access
 from kvstore.base.paths import exists
 from kvstore.cli.check import check
 from kvstore.extensions.consul.local_agent.state import state_of_consul
+from kvstore.server.exits import ServerStopError
 from kvstore.server.local import make_secrets_keys
+from kvstore.server.startup import prepare_directory
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import DiskError
-from tests.unit.server.test_config import error_message
 
 CAUSE = os.strerror(errno.ELOOP)
 
@@ -54,5 +55,6 @@ def test_the_error_is_raised(use: Callable[[Path], object], unreachable: Path) -
 def test_commands_name_the_cause(tmp_path: Path, unreachable: Path) -> None:
     (tmp_path / "member").symlink_to(unreachable)
     flag = f"--data-dir={tmp_path}"
-    assert CAUSE in error_message(flag, "--initial-cluster=default=http://localhost:2380")
+    with pytest.raises(ServerStopError, match=CAUSE):
+        prepare_directory(tmp_path, None)
     assert CAUSE in CliRunner().invoke(check, [flag]).output

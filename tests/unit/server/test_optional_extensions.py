@@ -21,7 +21,7 @@ import pytest
 
 import kvstore
 from kvstore.base.extension import installed
-from kvstore.client import Client
+from kvstore.client import Client, config
 from kvstore.client.call import Effect, Unary, as_is
 from kvstore.pb.diagnostics_pb2 import ReportRequest
 from tests.support.builds import environment
@@ -108,6 +108,7 @@ def fetch(url: str) -> str:
 ALONE = {
     "audit": ("--audit-log=audit.log", "{http}/metrics", "kvstore_audit_"),
     "backups": ("--backup-destination=backups", "{http}/metrics", "kvstore_backup_age_seconds"),
+    "config": ("", "{http}/health", "true"),
     "consul": ("--listen-consul={own}", "{own}/v1/catalog/datacenters", "dc1"),
     "doctor": ("", "{http}/health", "true"),
     "eureka": ("--listen-eureka={own}", "{own}/eureka/apps", "applications"),
@@ -133,6 +134,9 @@ def test_an_extension_runs_with_all_others_deleted(tmp_path: Path, name: str) ->
         modules = [each for each in member["modules"] if each.startswith("kvstore.extensions.")]
         assert {each.split(".")[2] for each in modules} == {name}
         assert text in fetch(url.format(http=member["http"], **own))
+        if name == "config":
+            with Client(member["endpoint"]) as client:
+                assert client.call(config.apply("/shop/", {"a": "1"})).version.number == 1
         if name == "doctor":
             with Client(member["endpoint"]) as client:
                 report = Unary.of(ReportRequest(metrics=True), Effect.READ, as_is)

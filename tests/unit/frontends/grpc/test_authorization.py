@@ -17,6 +17,7 @@ import pytest
 from kvstore.frontends.grpc.authorization import RULES, AccessRule
 from kvstore.frontends.grpc.call import BidiMethod, Method, MethodTable, StreamMethod
 from kvstore.pb import (
+    config_pb2,
     gateway_pb2,
     identity_pb2,
     mesh_pb2,
@@ -136,6 +137,11 @@ EXAMPLES: Final[dict[str, Any]] = {
     "RevokeKey": gateway_pb2.RevokeKeyRequest(client="c"),
     "Gateway.Apply": gateway_pb2.ApplyRequest(plans=[gateway_pb2.Plan(name="q", per_day=1)]),
     "GetUsage": gateway_pb2.GetUsageRequest(),
+    "Config.Apply": config_pb2.ApplyRequest(prefix=b"c"),
+    "Config.Export": config_pb2.ExportRequest(prefix=b"c"),
+    "Config.Rollback": config_pb2.RollbackRequest(prefix=b"c"),
+    "Config.ListVersions": config_pb2.ListVersionsRequest(prefix=b"c"),
+    "Config.GetVersion": config_pb2.GetVersionRequest(prefix=b"c"),
 }
 FOR_EVERY_USER: Final = (
     "Lease/LeaseGrant",
@@ -199,6 +205,8 @@ def expected(method: Method) -> tuple[tuple[int, str], tuple[int, str], tuple[in
             return free, free, free
         case AccessRule.OPTIONAL_AUTH:
             return free, free, (16, BAD)
+        case AccessRule.AUTHENTICATED if f"Config.{method.name}" in EXAMPLES:
+            return (3, EMPTY), (7, DENIED), (16, BAD)  # These also check their prefix.
         case AccessRule.AUTHENTICATED | AccessRule.ETCD_AUTHENTICATED:
             return (3, EMPTY), free, (16, BAD)
         case AccessRule.RECIPE:

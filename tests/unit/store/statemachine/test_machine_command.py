@@ -65,6 +65,7 @@ def test_command_kind_numbers_are_stable() -> None:
         ("AUTH_CHANGE", 21),
         ("LOGIN", 22),
         ("QUOTAS", 23),
+        ("TOKEN_LOGIN", 24),
         ("BATCH", 40),
         ("RESERVE_BATCH", 41),
         ("TRIM_JOURNAL", 42),
