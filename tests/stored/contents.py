@@ -196,6 +196,7 @@ def _registry(rpc: Rpc) -> Iterator[str]:
             whose = registry_pb2.InstanceName(namespace=name.namespace, service=name.service)
             for event in _call(rpc, "History", name=whose).events:
                 event.event.ClearField("time_ms")  # redundant, and absent in early versions
+                event.event.instance.ClearField("lease")  # not reported before 2.0.0
                 yield f"past {_json(event)}"
 
 

@@ -632,4 +632,5 @@ async def _add_state(history: History, request: Any, response: Any) -> None:
         if past_instance.instance is None:
             response.unknown.add(**past_instance.name._asdict())
         else:
-            messages.fill_instance(response.instances.add(), past_instance.instance)
+            message = response.instances.add(lease=past_instance.instance.lease)
+            messages.fill_instance(message, past_instance.instance)

@@ -337,6 +337,7 @@ def past_event(record: HistoryEvent) -> Any:
         _set_name(event.instance.name, record.name)
     else:
         fill_instance(event.instance, record.instance)
+        event.instance.lease = record.instance.lease
     event.instance.mod_revision = record.revision
     return event
 
