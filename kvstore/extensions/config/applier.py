@@ -30,7 +30,7 @@ from kvstore.store.statemachine.auth.principal import MEMBER_FOR_CLIENT, Princip
 if TYPE_CHECKING:
     from kvstore.api.context import ExtensionContext
 
-type Wanted = Callable[[Contents, Sequence[pb.Version]], Awaitable[tuple[Values, str]]]
+type Desired = Callable[[Contents, Sequence[pb.Version]], Awaitable[tuple[Values, str]]]
 """Returns the values that a request wants in a state, and the message to record by default."""
 
 _KEY_OVERHEAD_BYTES = 256
@@ -60,16 +60,16 @@ class Applier:
     async def apply(self, values: Values, *, prune: bool) -> pb.Result:
         """Writes `values`, and with `prune` deletes the other keys."""
 
-        async def wanted(contents: Contents, _: Sequence[pb.Version]) -> tuple[Values, str]:
+        async def desired(contents: Contents, _: Sequence[pb.Version]) -> tuple[Values, str]:
             return {**dict.fromkeys(contents.values), **values} if prune else values, ""
 
-        return await self._run(wanted)
+        return await self._run(desired)
 
     async def rollback(self, number: int | None) -> pb.Result:
         """Returns the applied keys to a version, or else undoes the changes of the latest one."""
         history = self._history
 
-        async def wanted(contents: Contents, versions: Sequence[pb.Version]) -> tuple[Values, str]:
+        async def desired(contents: Contents, versions: Sequence[pb.Version]) -> tuple[Values, str]:
             if number is not None:
                 values = await history.values_of_version(versions, number, contents.revision)
                 return values, f"Roll back to version {number}"
@@ -78,12 +78,12 @@ class Applier:
             latest = versions[-1].number
             return await history.undo(latest, contents.revision), f"Undo version {latest}"
 
-        return await self._run(wanted)
+        return await self._run(desired)
 
-    async def _run(self, wanted: Wanted) -> pb.Result:
+    async def _run(self, desired: Desired) -> pb.Result:
         for _ in range(limits.ATTEMPTS_MAX):
             try:
-                if (result := await self._attempt(wanted)) is not None:
+                if (result := await self._attempt(desired)) is not None:
                     return result
             except EtcdError as error:
                 if error != COMPACTED:
@@ -96,12 +96,12 @@ class Applier:
             "same keys, so nothing was written; try again, or leave those keys out",
         )
 
-    async def _attempt(self, wanted: Wanted) -> pb.Result | None:
+    async def _attempt(self, desired: Desired) -> pb.Result | None:
         """Returns None if another client has changed a key in the meantime."""
         revision, versions = await self._history.versions()
         self._permit()
         contents = await self._scope.read(self._store, revision)
-        values, default_message = await wanted(contents, versions)
+        values, default_message = await desired(contents, versions)
         plan = await make_plan(self._scope, contents, values)
         self._check_unchanged(plan)
         result = pb.Result(kept=plan.kept, fingerprint=plan.fingerprint)
@@ -179,7 +179,7 @@ class Applier:
         values = {
             name: value
             for name, value in (stored | plan.changed).items()
-            if value is not None and (name in plan.wanted or name in applied)
+            if value is not None and (name in plan.desired or name in applied)
         }
         undo = {name: stored.get(name) for name in plan.changed}
         await self._history.append(txn, version, values, undo)

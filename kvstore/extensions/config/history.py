@@ -105,12 +105,12 @@ class History:
         """
         if not versions or not versions[0].number - 1 <= number <= versions[-1].number:
             raise self.not_found(versions, number)
-        wanted: dict[bytes, bytes | None] = {}
+        desired: dict[bytes, bytes | None] = {}
         for later in range(versions[-1].number, number, -1):
-            wanted.update(await self.undo(later, revision))
+            desired.update(await self.undo(later, revision))
         if number >= versions[0].number:
-            wanted.update(await self.values(number, revision))
-        return wanted
+            desired.update(await self.values(number, revision))
+        return desired
 
     def not_found(self, versions: Sequence[pb.Version], number: int) -> EtcdError:
         """Returns the error for a version that is not among the retained ones."""

@@ -25,7 +25,7 @@ class Plan(NamedTuple):
     """What a request changes."""
 
     contents: Contents
-    wanted: Values
+    desired: Values
     """The keys that the request mentions, whether or not they change."""
     changed: dict[bytes, bytes | None]
     """The new values of those that do, in the order of their names."""
@@ -34,15 +34,15 @@ class Plan(NamedTuple):
     @property
     def kept(self) -> int:
         """The number of stored keys that the request does not mention."""
-        return len(self.contents.values.keys() - self.wanted.keys())
+        return len(self.contents.values.keys() - self.desired.keys())
 
 
-async def make_plan(scope: Scope, contents: Contents, wanted: Values) -> Plan:
+async def make_plan(scope: Scope, contents: Contents, desired: Values) -> Plan:
     """Raises EtcdError if the request would overwrite a leased key, or exceed the limits."""
     stored = contents.values
     changed: dict[bytes, bytes | None] = {}
-    async for name in time_sliced(sorted(wanted)):
-        value = wanted[name]
+    async for name in time_sliced(sorted(desired)):
+        value = desired[name]
         if value == stored.get(name):
             continue
         if value is not None:
@@ -63,7 +63,7 @@ async def make_plan(scope: Scope, contents: Contents, wanted: Values) -> Plan:
     size_bytes = sum(map(len, (*result, *result.values(), *contents.leased)))
     scope.check_size(len(result) + len(contents.leased), size_bytes)
     digest = sha256(msgpack.packb((scope.prefix, contents.mod_revisions, changed)))
-    return Plan(contents, wanted, changed, digest.hexdigest()[:_FINGERPRINT_CHARS])
+    return Plan(contents, desired, changed, digest.hexdigest()[:_FINGERPRINT_CHARS])
 
 
 async def add_changes(
