@@ -142,7 +142,9 @@ class ProxylessSetup:
         servers = [each["server_uri"] for each in json.loads(path.read_text())["xds_servers"]]
         first = servers[0].partition(",")[0]
         self.member = next(each for each in cluster.servers if each.endpoint in first)
-        self.client = Client([each.endpoint for each in cluster.servers], timeout=30)
+        self.others = [each for each in cluster.servers if each is not self.member]
+        # It sends the instances' heartbeats, so it avoids the member that the tests make fail.
+        self.client = Client([each.endpoint for each in self.others], timeout=30)
         for service in (self.service, self.late):
             for id, shop in shops.items():
                 self.client.registry.register(
@@ -259,9 +261,7 @@ def test_a_client_leaves_a_member_that_is_partitioned_or_down(
 ) -> None:
     with FaultCluster(tmp_path, size=3, seed=1) as field:
         env = ProxylessSetup(field.cluster, shops, python(), tmp_path, "--language=python")
-        others = [each for each in field.servers if each is not env.member]
-        env.client.close()
-        env.client = Client([each.endpoint for each in others], timeout=30)
+        others = env.others
         try:
             until(env.served_by("a", "b"), "both instances respond")
             with field.proxy.injecting_faults():

@@ -103,6 +103,8 @@ async def test_a_leader_needs_one_read_round_for_a_burst_of_lookups(tmp_path):
         leader, _, client, _ = await members(api)
         await asyncio.sleep(1)
         rounds = runtime_of(leader.member).core.rounds
+        # A lease also ends by the wall clock, which a busy host would advance meanwhile.
+        rounds._wall_s = asyncio.get_running_loop().time
         before = rounds.started
         for _ in range(10):
             assert await client.get(LOOKUP)
