@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.builds import ROOT
 from tests.support.documentation.pages import Page
+from tests.support.documentation.readme import follow_examples
 from tests.support.documentation.terminals import WAIT_S, Terminals
 from tests.support.tools import require
 
@@ -51,11 +52,7 @@ def test_readme_examples(tmp_path: Path) -> None:
         cluster = terminals.begin(page.command(local, "make run")).expect_output()
         assert "3 members are ready" in cluster.text()
 
-        examples = page.before("")  # up to the output of a leader failure
-        for command in examples:
-            terminals.play(command)
-        for words in ("put", "get", "watch", "service register", "service get"):
-            assert any(each.starts_with(f"kvstore {words} ") for each in examples), words
+        follow_examples(page, terminals)
         (code,) = re.findall(r"^```python\n(.*?)^```", page.text, re.DOTALL | re.MULTILINE)
         done = python(terminals.map_ports(code))
         assert done.stdout.splitlines() == re.findall(r"print\(.*#\s*(.*)", code), done.stderr

@@ -25,6 +25,7 @@ from kvstore.client.registry.values import to_json
 from tests.support.builds import ROOT
 from tests.support.documentation.examples import run_examples
 from tests.support.documentation.pages import Command, Page, normalize
+from tests.support.documentation.readme import follow_examples
 from tests.support.documentation.terminals import BackgroundCommand, Screen, Terminals
 from tests.support.mesh.envoys import envoy
 from tests.support.time_limits import until
@@ -286,19 +287,13 @@ def test_cli_overview(terminals: Terminals) -> None:
     terminals.finish()
 
 
+@pytest.mark.no_pauses("the example's instance has a TTL of three seconds")
 def test_readme(
     terminals: Terminals, client: Client, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     require("etcdctl")
     page = Page(README)
-    first = client.status().header.revision + 1  # The page shows revision 2.
-    for command in page.before("kvstore get greeting --rev"):
-        terminals.play(command)
-    past = page.take("kvstore get greeting --rev")
-    typed = re.sub(r"--rev (\d+)", lambda found: f"--rev {first - 2 + int(found[1])}", past.text)
-    terminals.run(replace(past, text=typed))
-    for command in page.before(""):
-        terminals.play(command)
+    follow_examples(page, terminals)
     run_examples(README, terminals.endpoints, tmp_path, capsys, at_least=1)
 
     terminals.finish()
