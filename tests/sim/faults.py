@@ -28,6 +28,7 @@ from tests.sim.process import Process
 from tests.sim.storage.corruption import Corruptor
 from tests.sim.storage.damage import Damage
 from tests.sim.storage.disk import CrashPolicy, VirtualDisk
+from tests.sim.tracking.internals import log_of
 from tests.sim.workloads.operator import Operator
 from tests.sim.world import MS, SECOND
 
@@ -404,14 +405,17 @@ class Faults:
         victim = self.victim(rng)
         if victim is None:
             return False
+        self._slow_down_disk(victim, rng.pick((1_000, 10_000, 50_000)), _duration(rng))
+        return True
+
+    def _slow_down_disk(self, victim: Process, percent: int, duration_ns: int) -> None:
         disk = victim.disk
-        disk.slowness_percent = rng.pick((1_000, 10_000, 50_000))
+        disk.slowness_percent = percent
 
         def undo() -> None:
             disk.slowness_percent = 100
 
-        self.undo_after(_duration(rng), undo)
-        return True
+        self.undo_after(duration_ns, undo)
 
     def _disk_error(self, rng: Prng) -> bool:
         victim = self.victim(rng)
@@ -514,15 +518,7 @@ class Faults:
         followers = [p for p in self.cluster.live() if p.core.role is Role.FOLLOWER]
         if not followers:
             return False
-        victim = rng.pick(followers)
-
-        def campaign() -> None:
-            victim.core.raft.campaign()
-            running = victim.runtime
-            assert running is not None
-            running.loop.wake()
-
-        victim.loop.call_soon(campaign)
+        _request_campaign(rng.pick(followers))
         return True
 
     def _defragment(self, rng: Prng) -> bool:
@@ -605,10 +601,6 @@ class Faults:
             return False
         deadline_ns = self._world.now_ns + self._world.election_ns
 
-        async def update(process: Process) -> None:
-            with suppress(EtcdError):
-                await process.member.cluster.update(process.member_id, (url_of(process.name),))
-
         def await_successor() -> None:
             successor = self.cluster.leader()
             if self.stopped or self._world.now_ns > deadline_ns:
@@ -617,9 +609,36 @@ class Faults:
                 self._world.after(MS, await_successor)
                 return
             self._world.fire("change sent to a new leader")
-            successor.loop.call_soon(lambda: successor.loop.create_task(update(successor)))
+            _propose_change(successor)
 
         await_successor()
+        return True
+
+    def _early_campaign(self, rng: Prng) -> bool:
+        """Asks a follower to campaign when it knows of a committed change that it has not applied.
+
+        A follower applies a committed entry as soon as it has written it, so its disk must be slow.
+        """
+        leader = self.cluster.leader()
+        followers = [p for p in self.cluster.live() if p.serving and p.core.role is Role.FOLLOWER]
+        if leader is None or not leader.serving or not followers:
+            return False
+        victim = rng.pick(followers)
+        duration_ns = self._world.election_ns
+        deadline_ns = self._world.now_ns + duration_ns
+
+        def await_commit() -> None:
+            if self.stopped or self._world.now_ns > deadline_ns or not victim.serving:
+                return
+            if not log_of(victim).has_unapplied_committed_change():
+                self._world.after(MS, await_commit)
+                return
+            self._world.fire("campaign requested before a change is applied")
+            _request_campaign(victim)
+
+        self._slow_down_disk(victim, 50_000, duration_ns)
+        _propose_change(leader)
+        await_commit()
         return True
 
     def _lost_promotion(self, rng: Prng) -> bool:
@@ -680,3 +699,25 @@ def _duration(rng: Prng) -> int:
             (1, rng.between(3_000, 12_000) * MS),
         ]
     )
+
+
+def _request_campaign(process: Process) -> None:
+    """Makes a member start an election, unless Raft forbids it."""
+
+    def campaign() -> None:
+        process.core.raft.campaign()
+        running = process.runtime
+        assert running is not None
+        running.loop.wake()
+
+    process.loop.call_soon(campaign)
+
+
+def _propose_change(process: Process) -> None:
+    """Makes a member propose a membership change that leaves everything as it is."""
+
+    async def update() -> None:
+        with suppress(EtcdError):
+            await process.member.cluster.update(process.member_id, (url_of(process.name),))
+
+    process.loop.call_soon(lambda: process.loop.create_task(update()))

@@ -125,6 +125,7 @@ MEMBERSHIP_KINDS: Final = {
     "two changes": 0.5,
     "lost promotion": 2.0,
     "early change": 2.0,
+    "early campaign": 1.0,
 }
 """Membership changes that race with elections, in the profile `membership`."""
 SHORT_DISKS: Final = "short disks"

@@ -105,7 +105,12 @@ _EXPECTED: Final = {
     "expiry": (*EXPIRY_KINDS, "lease due during a transfer"),
     "growth": ("second member cancelled", "first disk lost", "first disk lost in a partition"),
     "learners": ("relaying learner throttled",),
-    "membership": (*MEMBERSHIP_KINDS, "learner forsaken", "change sent to a new leader"),
+    "membership": (
+        *MEMBERSHIP_KINDS,
+        "learner forsaken",
+        "change sent to a new leader",
+        "campaign requested before a change is applied",
+    ),
     "zookeeper": tuple(f"zookeeper: {what}" for what in COVERAGE),
     "znodes": tuple(f"zookeeper: {what}" for what in (*COVERAGE, *SUBTREE_COVERAGE)),
 }
