@@ -1,4 +1,4 @@
-"""`step`: term and membership checks, followed by dispatch on role and message type."""
+"""The entry point for all messages: checks the sender and the term, and calls the handler."""
 
 from __future__ import annotations
 

@@ -1,12 +1,16 @@
-"""The public interface: a node takes inputs and returns a Ready for the caller to execute.
+"""The public interface of the package: a node takes inputs and returns the work that they cause.
 
-`raft/__init__.py` describes how to process a Ready. In short:
+The node performs no I/O itself. It describes the work in a `Ready`, which the caller carries out.
+`raft/__init__.py` has the full procedure. In short:
 
     ready = node.ready()               after any number of inputs
     send(ready.messages)               immediately
     write(ready.persist)               then node.persisted(ready.persist); one at a time
     apply(ready.committed)             then node.applied_to(index)
     and handle ready.reads, ready.snapshot_targets and ready.fetches
+
+A docstring in this package that starts with a role, such as "Leader:", applies only in that role.
+References such as R6 are to the numbered rules in `raft/__init__.py`.
 """
 
 from __future__ import annotations
@@ -165,7 +169,11 @@ class RaftNode:
         learners.replicate_to_learners(self._state, count)
 
     def committed_after(self, peer: int, index: int, term: int) -> Append | None:
-        """Returns the committed entries after `index` for a learner in `term`, if available."""
+        """Returns the committed entries after `index`, so that this node can relay them to a
+        learner.
+
+        `term` is the learner's term. Returns None if this node cannot supply the entries (see R17).
+        """
         return learners.committed_after(self._state, peer, index, term)
 
     def take_committed(self, message: Append) -> None:
@@ -210,7 +218,10 @@ class RaftNode:
         self._state.log.resolve_conf_change()
 
     def learn_commit(self, index: int, term: int) -> None:
-        """Commits up to an entry returned by another node's `committed_within` (R16)."""
+        """Advances the commit index to an entry that another node has reported as committed.
+
+        `index` and `term` are the result of that node's `committed_within` (R16).
+        """
         membership.learn_commit(self._state, index, term)
 
     def applied_to(self, index: int) -> None:
@@ -219,7 +230,10 @@ class RaftNode:
         self._step_held_snapshot()
 
     def compact_log(self, index: int) -> None:
-        """Discards entries up to `index` (at most applied_index), which are no longer on disk."""
+        """Reports that the caller has deleted the entries up to `index` from disk.
+
+        `index` must not exceed `applied_index`. A follower that needs them now gets a snapshot.
+        """
         self._state.log.compact(index)
 
     def unload_log(self, index: int) -> None:
@@ -227,7 +241,10 @@ class RaftNode:
         self._state.log.unload(index)
 
     def fetched(self, fetch: Fetch, entries: list[Entry]) -> None:
-        """Delivers the result of a fetch, which is empty if entries for a peer were compacted."""
+        """Delivers the entries that the caller has read from the log files for `fetch`.
+
+        The list is empty if a peer needed the entries, but they have been compacted meanwhile.
+        """
         fetching.fetched(self._state, fetch, entries)
 
     def report_unreachable(self, peer: int) -> None:
@@ -235,7 +252,10 @@ class RaftNode:
         replication.report_unreachable(self._state, peer)
 
     def prefer_snapshot(self, peer: int) -> None:
-        """Requests a snapshot for `peer` in place of its backlog. If it fails, the log is sent."""
+        """Asks the leader to send `peer` a snapshot instead of the entries that it lacks.
+
+        If sending the snapshot fails, the leader sends the entries after all.
+        """
         replication.prefer_snapshot(self._state, peer)
 
     def report_snapshot(self, peer: int, index: int | None) -> None:
@@ -292,7 +312,8 @@ class RaftNode:
         state = self._state
         messages, state.messages = state.messages, []
         if messages:
-            # No Ready may follow, and a timer that has fired would stay suppressed until one does.
+            # Only `ready` normally lets the timers fire again, and the caller may not call it now
+            # that the messages are gone.
             state.fired_election = state.fired_heartbeat = False
         return messages
 
@@ -338,9 +359,10 @@ class RaftNode:
         )
 
     def _take_persist(self) -> Persist | None:
-        """Returns the next write, or None if nothing has changed.
+        """Returns the next disk write, or None if nothing needs to be written.
 
-        In that case, messages that depend only on already durable state are released immediately.
+        If nothing does, the messages that were waiting for a write are released immediately,
+        because the state that they depend on is already on disk.
         """
         state = self._state
         hard_state: HardState | None = state.hard_state()
@@ -416,7 +438,10 @@ class RaftNode:
 
     @property
     def sent_timeout_now(self) -> bool:
-        """Leader: whether another node was sent TimeoutNow in this term and may already lead."""
+        """Leader: whether it has told another node to campaign (TimeoutNow) in this term.
+
+        If it has, that node may already be the leader of a later term.
+        """
         return self._state.sent_timeout_now
 
     @property
@@ -475,9 +500,10 @@ class RaftNode:
 
     @property
     def replicated_index(self) -> int:
-        """The last applied index that this node does not expect to send to another.
+        """The last applied index that this node does not expect to send to any other node.
 
-        It is 0 on a learner, which relays entries without knowing who lacks them.
+        It is 0 on a learner, because a learner relays entries without knowing which nodes lack
+        them.
         """
         state = self._state
         index = state.log.applied if state.is_voter else 0
@@ -497,7 +523,8 @@ class RaftNode:
 
     @property
     def conf_in_doubt(self) -> bool:
-        """Whether a membership change in the log may be committed unknown to this node."""
+        """Whether the log has a membership change that may be committed without this node
+        knowing."""
         return membership.is_in_doubt(self._state)
 
     @property
@@ -507,17 +534,18 @@ class RaftNode:
         return [index for index in log.unresolved if index <= log.base_index]
 
     def voters_in_doubt(self, except_removal_of: int, unloaded: list[Entry]) -> bool:
-        """Like `conf_in_doubt`, but only for changes of voters other than the given removal.
+        """Like `conf_in_doubt`, but considers only the changes that affect the set of voters.
 
-        `unloaded` contains the entries at `unloaded_conf_changes`.
+        The removal of the node `except_removal_of` is ignored. `unloaded` contains the entries at
+        `unloaded_conf_changes`, which the caller has read from disk.
         """
         return membership.voters_in_doubt(self._state, except_removal_of, unloaded)
 
     @property
     def pending_snapshot(self) -> SnapshotMeta | None:
-        """The received snapshot that is accepted or deferred, and therefore still needed.
+        """The received snapshot that this node is installing or will install later, if any.
 
-        Any other received snapshot may be deleted.
+        The caller must keep its file, and may delete that of any other received snapshot.
         """
         state = self._state
         if state.held_snapshot is not None:
@@ -535,7 +563,11 @@ class RaftNode:
         return 0 if progress is None else progress.forwarded_index
 
     def committed_within(self, index: int, term: int) -> tuple[int, int]:
-        """Returns the latest committed (index, term) that a log ending there could contain."""
+        """Tells another node how much of its log is known to be committed (R16).
+
+        `index` and `term` identify the last entry of that node's log. The result is the (index,
+        term) of the latest committed entry that its log could contain.
+        """
         return membership.committed_within(self._state, index, term)
 
     def progress(self) -> Mapping[int, PeerProgress]:

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 class ExtensionContext:
     """Everything that an extension can do in a running member.
 
-    An extension passes it, or the parts that they need, to its handlers and its background work.
+    An extension passes the context to its handlers and background tasks, or only the parts that
+    they need.
     """
 
     store: StoreApi
@@ -35,6 +36,9 @@ class ExtensionContext:
 
 
 type Component = Callable[[ExtensionContext], AbstractAsyncContextManager[None] | None]
-"""An extension's part of a member. It is called before any client port opens, and adds what it
-serves. A context manager that it returns is exited last, while the member still runs. Raises
-ServerStopError."""
+"""The function that sets up an extension in a member.
+
+It is called before any client port opens, and registers what the extension serves. It may return a
+context manager, which is exited at shutdown after the ports have closed, while the member still
+runs. It raises ServerStopError to abort the startup.
+"""

@@ -37,11 +37,14 @@ class CommandEntry(NamedTuple):
 
 
 class LocalPort(NamedTuple):
-    """How `kvstore local --frontends` serves the listener --listen-NAME of the extension NAME."""
+    """The port on which `kvstore local --frontends` serves an extension.
+
+    It applies to the listener that is named after the extension, such as --listen-eureka.
+    """
 
     title: str
     number: int
-    """The port that its clients expect, which the first member gets."""
+    """The port that the protocol's clients use by default. The first member listens on it."""
     is_http: bool = True
     is_optional: bool = False
     """Whether the cluster starts without the listener if the port is in use."""
@@ -51,47 +54,61 @@ class InstanceRules(NamedTuple):
     """How an extension's data in `Instance.extra` affects an instance, whichever API writes it."""
 
     merge: Callable[[Any, Any], Any]
-    """Returns a requested instance with what it retains of the stored one."""
+    """Takes the requested instance and the stored one, and returns the requested instance with the
+    stored data that must survive a new registration."""
     is_portless: bool
     """Whether an instance needs no port."""
     trusts_first_result: Callable[[Any], bool]
-    """Returns whether the first success of an instance's checks bypasses their threshold."""
+    """Returns whether an instance becomes healthy at the first success of its checks, without
+    waiting for the configured number of successes."""
 
 
 class Extension(NamedTuple):
-    """What one extension declares."""
+    """The declaration of one extension.
+
+    A field of type `str` that names a class or function holds a "module:attribute" reference to it,
+    or is empty if the extension has none.
+    """
 
     package: str
 
     flags: Mapping[str, tuple[Flag, ...]] = _NONE
-    """Its flags of `kvstore serve`, by heading."""
+    """The flags that the extension adds to `kvstore serve`, grouped by their heading in the
+    help."""
     listeners: tuple[str, ...] = ()
-    """Those flags, listen-NAME, that list client addresses. The core validates and binds them."""
+    """The names of the flags (listen-NAME) that list addresses to serve clients on. The core
+    validates and binds the addresses."""
     local_port: LocalPort | None = None
     component: str = ""
-    """Its part of a running member: a `kvstore.server.component.Configure` function."""
+    """The `kvstore.server.component.Configure` function, which validates the flags and returns the
+    part of the extension that runs in a member."""
     always_on: bool = False
     """Whether `component` is loaded even if none of its flags is set."""
     rpcs: Mapping[str, Mapping[str, str]] = _NONE
-    """For each gRPC service, its methods by `AccessRule`, such as {"admin": "Put Delete"}."""
+    """The access rules of the extension's gRPC methods. For each service, it maps an `AccessRule`
+    to method names, as in {"admin": "Put Delete"}."""
     tables: str = ""
     """The key prefixes that every member's catalog keeps in memory, even if the component is off:
     a tuple of `kvstore.registry.catalog_tables.TableSpec`."""
     instance_rules: str = ""
     """The `InstanceRules` for instances that have `extra[name]`, even if the component is off."""
     health_fields: tuple[str, ...] = ()
-    """The fields of `Instance.extra[name]` that change with the status, even in a full store."""
+    """The fields of `Instance.extra[name]` that change together with an instance's status. Like the
+    status, they may be written even if the store is full."""
     self_preservation: bool = False
     """Whether self-preservation applies by default to the instances that have `extra[name]`."""
     audit_rules: str = ""
     """What to record about its RPCs and routes: a `kvstore.base.audit_events.AuditRules`."""
     secret_paths: tuple[str, ...] = ()
-    """Patterns for the part of an HTTP path after which a credential follows, on any port."""
+    """Regular expressions that match an HTTP path up to a credential in it. The rest of the path is
+    hidden in the logs of every port."""
 
     owned_keys: str = ""
-    """Its keys, and how they are restored and mirrored: a `kvstore.model.key_copies.KeyOwner`."""
+    """The `kvstore.model.key_copies.KeyOwner` that lists the extension's keys, and says how a
+    restore or a mirror copies them."""
     prefix_flag: str = ""
-    """The flag that sets the prefix of its keys outside /kvstore/. It must end in "-prefix"."""
+    """If the extension keeps keys outside /kvstore/, the flag that sets their prefix. Its name must
+    end in "-prefix"."""
 
     commands: Mapping[str, CommandEntry] = _NONE
     """Its subcommands of `kvstore`."""
@@ -103,8 +120,9 @@ class Extension(NamedTuple):
     """Extends the `snapshot` commands: a `kvstore.cli.backup_files.BackupFile`."""
 
     contributions: Mapping[str, str] = _NONE
-    """What it adds to other extensions, by "RECEIVER.POINT", such as "doctor.checks". Only the
-    receiver loads a contribution, so its module may import the receiver."""
+    """References to what this extension adds to other extensions. Each key has the form
+    "RECEIVER.POINT", such as "doctor.checks". Only the receiving extension loads a contribution, so
+    the contribution's module may import the receiver."""
 
     @property
     def name(self) -> str:
@@ -160,7 +178,7 @@ def _load_rules(name: str) -> InstanceRules:
 
 
 def without_secret_path(path: str) -> str:
-    """Returns an HTTP path as it may be logged."""
+    """Returns an HTTP path with any credential in it hidden, so that it can be logged."""
     for pattern in (pattern for each in installed() for pattern in each.secret_paths):
         path = re.sub(f"(?s)({pattern}).+", r"\1…", path)
     return path

@@ -118,8 +118,7 @@ _NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})
 class Instance(NamedTuple):
     """An immutable service instance. Its mappings must not be modified either.
 
-    It is a tuple because each registration creates several, and a dataclass takes 8 µs to
-    construct.
+    It is a tuple because each registration creates several, and a dataclass is slower to construct.
     """
 
     namespace: str

@@ -46,7 +46,7 @@ def after_register(requested: Instance, before: Instance | None, now_ms: int) ->
         silent=False,
         stale=False,
     )
-    # The main port is the first, and mappings that differ only in order are equal.
+    # Compare the main port separately. It is the first of the ports, and `==` ignores their order.
     if merged == before and merged.port == before.port:
         return before
     if before.silent or before.stale:

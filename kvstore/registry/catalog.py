@@ -1,19 +1,25 @@
 """The catalog: each member's in-memory view of all services, updated as entries are applied.
 
+Every API looks up instances here, so a lookup needs neither the store nor a quorum. The catalog is
+a derived index of the registry's keys (docs/internals/derived-indexes.md). Other indexes, such as
+those for DNS and expiry, follow the catalog in turn.
+
 Invariants:
 
 1. A change is in the catalog before this member responds to the client that requested it.
-2. An instance's JSON is held as stored and parsed on first use. An invalid value is retained with
-   its error, which is reported but affects nothing else.
-3. A service's indexes are notified only when its instances change. Rewriting the same value, or
-   changing another service, has no effect. Only a gap also advances the service's revision.
+2. An instance's JSON is kept as it is stored, and parsed on first use. An invalid value is kept
+   with its error, which is reported but affects no other instance.
+3. The indexes of a service are notified only when its instances change, and not when the same value
+   is written again or another service changes. The service's revision follows the same rule, except
+   that it also advances after a gap (see below).
 4. Reads are served from local state, with or without a leader.
-5. The tables that extensions declare (see `catalog_tables`) are at the same revision as the
-   instances whenever an index is notified.
+5. Whenever an index is notified, the tables that extensions declare (see `catalog_tables`) are at
+   the same revision as the instances.
 
-The catalog is an index of keys, and the source of the indexes of instances. While its own indexer
-is behind, it applies changes to a staged copy and serves the old content, so no reader sees a part
-of a revision. The copy then replaces the content, which is a gap for the indexes of instances.
+After a snapshot or a very large commit, the catalog needs several time slices to catch up. Readers
+must not see a part of a revision meanwhile, so the catalog applies the changes to a staged copy and
+keeps serving the old content. The copy then replaces the content at once. To the indexes that
+follow the catalog, this is a *gap*: they receive the net differences instead of each change.
 """
 
 from __future__ import annotations
@@ -60,8 +66,7 @@ _NO_TABLE: Final = KeyTable(TableSpec(b""))
 
 
 class _Staged:
-    """The content that the catalog builds while it is behind, and how it differs from the served
-    one."""
+    """The copy that the catalog updates while it catches up, and the changes made to that copy."""
 
     def __init__(self, content: CatalogContent) -> None:
         self.content = content
@@ -143,7 +148,10 @@ class Catalog:
         return self._content.services.get(name)
 
     def service_names(self, namespace: str, prefix: str = "") -> list[ServiceName]:
-        """Returns the sorted names that have a prefix, in one namespace or in all for ""."""
+        """Returns the sorted names of the services that start with `prefix`.
+
+        An empty `namespace` selects all namespaces.
+        """
         found: list[ServiceName] = []
         for each in [namespace] if namespace else sorted(self._content.by_namespace):
             listed = self._content.by_namespace.get(each, [])
@@ -210,13 +218,17 @@ class Catalog:
 
     @property
     def checkers(self) -> frozenset[int]:
-        """The members that run agentless checks. All members see the same set at the same
-        revision."""
+        """The IDs of the members that run health checks for instances without an agent.
+
+        All members see the same set at the same revision.
+        """
         return self._content.checkers
 
     def table(self, prefix: bytes) -> KeyTable:
-        """Returns the table of a prefix, which is empty if no extension declares it. A gap can
-        replace the object."""
+        """Returns the table of the keys under `prefix`, which is empty if no extension declares it.
+
+        Do not keep the result, because the catalog can replace the object after a gap.
+        """
         return self._content.tables.get(prefix, _NO_TABLE)
 
     @property
@@ -238,11 +250,14 @@ class Catalog:
         on_ready: Callable[[], None] = do_nothing,
         run: Run = run_on_loop,
     ) -> CatalogIndexer[Delta]:
-        """Returns the indexer of an index of all instances, or of one service's. The caller must
-        start it. See `kvstore.store.member.indexes.indexer` for its guarantees.
+        """Creates an indexer that passes the instances, and their changes, to `apply`.
 
-        A slow index is `deferred`: it receives one change at a time, in the next event loop
-        iteration, and its readers wait until the indexer is ready. `run` schedules the time slices.
+        It covers all services unless `service` is given. The caller must start it. See
+        `kvstore.store.member.indexes.indexer` for its guarantees.
+
+        Set `deferred` if `apply` is slow. The index then receives one change at a time, starting in
+        the next event loop iteration, and its readers must wait until the indexer is ready. `run`
+        schedules the time slices.
         """
         return CatalogIndexer(
             self._member.kv.indexers,
@@ -293,8 +308,10 @@ class Catalog:
     # ---- member hooks --------------------------------------------------------------------
 
     def expect(self, name: InstanceName, value: bytes, instance: Instance) -> None:
-        """Registers an instance that is about to be written, so that its value need not be
-        parsed."""
+        """Announces that this member is about to write `instance`, encoded as `value`.
+
+        When the write is applied, the catalog uses the object instead of parsing the value again.
+        """
         self._expected[name] = (value, instance)
 
     def cancel_expected(self, name: InstanceName) -> None:
@@ -314,7 +331,7 @@ class Catalog:
     # ---- following the store -------------------------------------------------------------
 
     def changed(self, changes: Sequence[Change]) -> None:
-        """Applies the changes that the catalog's indexer delivers."""
+        """Applies changed keys to the catalog, and notifies the indexes that follow it."""
         if not self._indexer.ready:
             self._stage(changes)
             return
@@ -324,7 +341,8 @@ class Catalog:
         try:
             for change in changes:
                 recorded: Reason | None = None
-                # A new key's value has its reason, which saves registrations the lookup.
+                # Look up the reason for the change in the journal. A new instance needs no lookup,
+                # because its value contains the reason.
                 if not change.created and change.key.startswith(names.SERVICES_PREFIX):
                     view = view or self._member.machine.peek()
                     recorded = recorded_reason(view.journal_at(change.revision, change.sub))
@@ -367,6 +385,7 @@ class Catalog:
         return content.keys()
 
     def _stage(self, changes: Sequence[Change]) -> None:
+        """Applies changes to the staged copy, while the catalog is catching up."""
         staged = self._staged = self._staged or _Staged(self._content.copy())
         for change in changes:
             delta = staged.content.take(change, None)
@@ -378,6 +397,7 @@ class Catalog:
                 staged.deltas.append(delta)
 
     def _caught_up(self) -> None:
+        """Replaces the served content with the staged copy, and notifies the indexes."""
         staged, self._staged = self._staged or _Staged(self._content), None
         staged.content.succeed(self._content, self._member.revision)
         self._content = staged.content

@@ -1,5 +1,10 @@
 """The registry API that front ends call: registration, heartbeats, status changes and lookups.
 
+The gRPC, Consul and Eureka front ends convert their requests to calls of `RegistryService`, so all
+of them have the same behavior. An instance is a JSON value under a key of the store. Unless it is
+persistent, it has a lease of its own, which its heartbeats renew. An instance that has missed its
+heartbeat is *silent*, and is marked DOWN (see `health.expiry`).
+
 Invariants:
 
 1. An invalid request raises `ValidationError` before anything is stored.
@@ -81,7 +86,11 @@ if TYPE_CHECKING:
 
 
 class RegistryService:
-    """One member's registry API. Watches are in `watching` and acknowledgments in `subscribers`."""
+    """One member's registry API.
+
+    `watching` serves the watches of services. `subscribers` tracks which changes the watching
+    clients have acknowledged, so that a deregistration or a drain can wait for them.
+    """
 
     def __init__(self, member: Member, catalog: Catalog, history: History) -> None:
         self.member = member
@@ -106,7 +115,10 @@ class RegistryService:
         return bool(self.member.leader_id)
 
     async def catch_up(self) -> None:
-        """Waits for every committed change before a write, and fails as a write would."""
+        """Waits until the catalog has every committed change, in preparation for a write.
+
+        If there is no quorum, it raises the error that the write would have raised.
+        """
         await self._writer.catch_up()
 
     # ---- instances -------------------------------------------------------------------------
@@ -123,14 +135,17 @@ class RegistryService:
     ) -> RegisterResult:
         """Registers or updates an instance. The default ID is derived from its address and port.
 
-        A `ttl_s` of 0 selects the default. With `persistent`, the instance needs no heartbeats and
-        stays until it is deregistered. With `portless`, its port may be 0, meaning none. An `owner`
-        that has had a lease does not replace another owner's live registration. `caught_up` means
-        that the caller has just waited for a linearizable read, which saves another one.
+        A `ttl_s` of 0 selects the default TTL. The options are:
 
-        A caller that derives `requested` from the stored instance does so in its own attempt of
-        `writes`, keeps the instance alive, and passes its revision, or 0 for none, as `only_at`. If
-        the instance has changed, this raises `ConflictError`.
+        - `persistent`: the instance needs no heartbeats, and stays until it is deregistered.
+        - `portless`: a port may be 0, which means that the instance has none.
+        - `owner`: the process that registers. If it has been registered before, and another live
+          process has taken over the ID since, the request fails.
+        - `caught_up`: the caller has just made a linearizable read, so no second one is needed.
+        - `only_at`: the revision that the stored instance must have, or 0 if it must not exist. If
+          it differs, this raises `ConflictError`. This is for a caller that derives `requested`
+          from the stored instance. That caller must itself run inside `writes.run`, and keep the
+          instance alive.
 
         Raises `ValidationError`, or NOT_FOUND for an unknown namespace.
         """
@@ -167,7 +182,8 @@ class RegistryService:
             return await attempt()
         if self.catalog.entry(name) is None:
             return await self.writes.run((key,), attempt)
-        # The client sends no heartbeat while it waits for the response.
+        # The client sends no heartbeat while it waits for the response, so keep the existing
+        # instance alive until then.
         with self.keeping_alive((), (name,), PRINCIPAL.get(), requested.reported is Status.UP):
             return await self.writes.run((key,), attempt)
 
@@ -181,7 +197,10 @@ class RegistryService:
         owner: Owner | None = None,
     ) -> RegisterResult:
         """Like `register`, for an instance that the client has read at `revision` and may have
-        edited. Raises FAILED_PRECONDITION if it has been changed or removed since."""
+        edited.
+
+        Raises FAILED_PRECONDITION if the stored instance has been changed or removed since.
+        """
         name = requested.name
         check_service(name.namespace, name.service)
         if not name.id:
@@ -222,7 +241,7 @@ class RegistryService:
         caught_up: bool,
         only_at: int | None,
     ) -> RegisterResult:
-        """Makes one attempt."""
+        """Makes one attempt to register. Raises `ConflictError` if another write comes first."""
         await self._require_declared_namespace(requested.namespace)
         if requested.checks:
             await self._require_checkers()
@@ -230,7 +249,7 @@ class RegistryService:
             requested = encrypt_checks(decrypt_checks(requested, key), key)
         await self.catalog.wait_in_sync()
         if requested.lease and requested.lease in self.member.machine.leases:
-            # A client has granted that ID meanwhile.
+            # A client has granted a lease with the chosen ID in the meantime.
             requested = requested._replace(lease=self.member.leases.new_id())
         if owner is not None and owner.lease:
             successor = await self._successor(name, owner)
@@ -247,14 +266,15 @@ class RegistryService:
         except EtcdError as error:
             if not lacks_space(error) or before is None or token_of(before) == token_of(requested):
                 raise
-        # Without the reserve, a restarted process can still adopt an unchanged registration.
+        # The store is full, so the new owner's token cannot be written. A restarted process can
+        # still continue an otherwise unchanged registration under the old token.
         adopted = with_token(requested, token_of(before))
         return await self._write_registration(name, adopted, entry, caught_up)
 
     async def _successor(self, name: InstanceName, owner: Owner | None) -> CatalogEntry | None:
-        """Returns the registration under this name if it belongs to a process other than `owner`.
+        """Returns the registration under this name if another process has replaced `owner`.
 
-        Without a result, the catalog's current entry is the owner's, or there is none.
+        Returns None if the registration belongs to `owner`, or if there is none.
         """
         if owner is None or not is_foreign(self.catalog.entry(name), owner):
             return None
@@ -266,7 +286,10 @@ class RegistryService:
     async def _write_registration(
         self, name: InstanceName, requested: Instance, entry: CatalogEntry | None, caught_up: bool
     ) -> RegisterResult:
-        """Replaces `entry`. Raises `ConflictError` if it has changed in the meantime."""
+        """Writes the registration in place of `entry`, unless that would change nothing.
+
+        Raises `ConflictError` if `entry` is no longer the stored instance.
+        """
         before = entry.instance if entry is not None else None
         action = BatchAction.PUT_NEW_LEASE if requested.lease else BatchAction.PUT_KEEP
         if (
@@ -280,7 +303,9 @@ class RegistryService:
             requested = with_token(replaced(requested, lease=entry.lease), token_of(before))
         after = after_register(requested, before, self.member.wall_ms())
         if entry is not None and after is before:
-            # Only a registration as UP revives an instance that has expired since the catch-up.
+            # There is nothing to write, provided that `entry` is current. A caller that has caught
+            # up knows that, except that the instance may have been marked DOWN since. The renewal
+            # of a registration as UP undoes that, but any other registration must check again.
             is_final = caught_up and (requested.reported is Status.UP or not requested.lease)
             if is_final or await self._writer.is_current(entry):
                 return RegisterResult(entry, created=False)
@@ -327,6 +352,7 @@ class RegistryService:
         return entry.owned and same and await self._renew(entry.name, revives)
 
     async def _renew(self, name: InstanceName, revives: bool) -> bool:
+        """Renews an instance's lease, and returns whether it succeeded."""
         permitted = self.member.users.state.enabled
         if permitted:
             # No write may follow, so this can be the only permission check.
@@ -341,9 +367,10 @@ class RegistryService:
         principal: Principal | None,
         revives: bool = True,
     ) -> AbstractContextManager[None]:
-        """Keeps these instances alive while their heartbeat waits for this member to catch up.
+        """Returns a context manager that keeps instances alive while a request is being processed.
 
-        `revives` is as in `update`.
+        A request that counts as a heartbeat may have to wait for this member to catch up, and its
+        instances must not expire meanwhile. `revives` is as in `update`.
         """
         return self._heartbeats.pending(leases, names, principal, revives)
 
@@ -379,10 +406,11 @@ class RegistryService:
         only_at: int = 0,
         owner: Owner | None = None,
     ) -> DeregisterResult:
-        """Removes an instance, even an invalid one, and waits up to `wait_s` for acknowledgments.
+        """Removes an instance, even if its stored value is invalid.
 
-        With `only_at`, does nothing if the instance has changed since that revision. With `owner`,
-        does nothing if it belongs to another process.
+        It then waits up to `wait_s` for the watching clients to acknowledge the removal. With
+        `only_at`, it does nothing if the instance has changed since that revision. With `owner`, it
+        does nothing if the instance belongs to another process.
         """
         reason = deregistered(_reason(text)).line
         key = instance_key(name)
@@ -394,7 +422,8 @@ class RegistryService:
             if entry is None or only_at not in (0, entry.revision):
                 return None, 0
             if is_foreign(entry, owner):
-                # Clients use the owner's address until they have seen the successor.
+                # Another process has taken over the ID. Clients use the old address until they have
+                # seen that registration, so its revision is the one to wait for.
                 if (successor := await self._successor(name, owner)) is not None:
                     return None, successor.revision
             elif revision := await self._writer.submit_one(
@@ -440,13 +469,15 @@ class RegistryService:
         caught_up: bool = False,
         revives: bool = True,
     ) -> CatalogEntry:
-        """Applies an arbitrary change for a front end. With `is_heartbeat`, it also counts as a
-        heartbeat. `caught_up` is as in `register`.
+        """Replaces a stored instance with the result of `change`.
 
-        A change to a status other than UP passes `revives=False` and clears `silent` itself, so
-        that an instance that has missed its heartbeat does not get its old status back first.
+        With `is_heartbeat`, the request also counts as a heartbeat. `caught_up` is as in
+        `register`. With `owner`, raises FAILED_PRECONDITION if the instance belongs to another
+        process.
 
-        With `owner`, raises FAILED_PRECONDITION if the instance belongs to another process.
+        A heartbeat normally *revives* a silent instance, which restores its previous status. A
+        caller that sets a status other than UP passes `revives=False` and clears `silent` in
+        `change`. Otherwise the instance could briefly be UP again and receive traffic.
         """
         successor = await self._successor(name, owner)
         if successor is not None:
@@ -462,14 +493,19 @@ class RegistryService:
         with self.keeping_alive((), (name,) if is_heartbeat else (), PRINCIPAL.get(), revives):
             if is_heartbeat and (await self._writer.instance(name)).owned:
                 await self._renew(name, revives)
-                caught_up &= revives  # the leader may have marked it silent since
+                # The leader may have marked the instance as silent since the caller caught up. That
+                # matters only if the renewal did not revive it.
+                caught_up &= revives
             return await self._writer.change_one(name, change_own, caught_up=caught_up)
 
     async def override(
         self, name: InstanceName, status: Status | None, text: str = "", expected: str | None = None
     ) -> CatalogEntry:
-        """Sets an operator's status override, or clears it if `status` is None. If `expected` is
-        given, it must be the current override, or "" for none."""
+        """Sets an operator's status override, or clears it if `status` is None.
+
+        If `expected` is given, the request fails unless that is the current override. An empty
+        string means that there must be none.
+        """
         text = _reason(text)
 
         def change(instance: Instance, now_ms: int) -> Instance:
@@ -492,8 +528,10 @@ class RegistryService:
         *,
         owner: Owner | None = None,
     ) -> CatalogEntry:
-        """Stores a check result: {"name", "output", "checked_at"}. The worst result determines the
-        status."""
+        """Stores the result of a health check. The worst of an instance's results sets its status.
+
+        `output` has the fields "name", "output" and "checked_at".
+        """
         text = _reason(text)
         return await self.update(
             name,
@@ -557,7 +595,10 @@ class RegistryService:
     async def services(
         self, namespace: str = "", prefix: str = "", visible: ServiceFilter | None = None
     ) -> list[Summary]:
-        """Returns the `visible` services, sorted by name, of a namespace or of all for ""."""
+        """Returns the `visible` services in a namespace, sorted by name.
+
+        An empty `namespace` selects all namespaces.
+        """
         if namespace:
             await self.require_known_namespace(namespace)
         return await summarize(self.catalog, namespace, prefix, visible)
@@ -598,7 +639,11 @@ class RegistryService:
     # ---- self-preservation, settings and namespaces --------------------------------------
 
     async def end_self_preservation(self, service: ServiceName, *, confirm: bool) -> int:
-        """Ends self-preservation. Returns the number of held instances, or 0 if it was inactive."""
+        """Ends a service's self-preservation (see `health.self_preservation`).
+
+        With `confirm`, the held instances are declared gone. Otherwise they get their grace period
+        again. Returns the number of held instances, or 0 if self-preservation was not active.
+        """
         check_service(*service)
 
         async def attempt() -> int:

@@ -70,12 +70,15 @@ class WritePath:
         *,
         concurrent: bool = False,
     ) -> T:
-        """Holds `keys` and calls `attempt` until it raises no `ConflictError`. Raises `CONTENDED`
-        if the conflicts last for the request timeout.
+        """Calls `attempt` until it raises no `ConflictError`, and returns its result.
 
-        With `concurrent`, the first attempts wait for the keys but do not hold them. That suits
-        writes that do not depend on the previous value, and can then share a commit, and those that
-        usually find nothing to write after a conflict, such as a compare-and-swap.
+        The request holds `keys` meanwhile, so other requests on this member for the same keys wait.
+        Raises `CONTENDED` if the conflicts last for the request timeout.
+
+        With `concurrent`, the first attempts wait until the keys are free, but do not hold them.
+        Use it for a write that does not depend on the previous value, because several of those can
+        share a commit. It also suits a compare-and-swap, which usually has nothing to write after a
+        conflict.
         """
         if len(keys) > 1:
             keys = sorted(set(keys))

@@ -1,12 +1,17 @@
 """The server process: starts the member and its front ends, and shuts them down in order.
 
-The order matters. Port conflicts are detected before the data directory is touched. A new member
-opens no API until it has caught up for the first time and has applied its initial root password
-(`startup`), so no front end needs its own check; meanwhile HTTP serves only probes and metrics. The
-client port opens once there is a leader, or after a timeout. HTTP opens last, so that /health and
-/readyz pass only when every other port is open. The member reports readiness when every API
-responds. On shutdown the front ends close before the member does, and the member transfers
-leadership.
+The server starts in this order:
+
+1. It checks its ports, so that a conflict is found before the data directory is touched.
+2. It starts the member. A new member then waits until it has caught up with the cluster and has
+   applied its initial root password, so no front end needs to check for that. Meanwhile, HTTP
+   serves only probes and metrics.
+3. It opens the gRPC port once there is a leader, or after a timeout.
+4. It opens HTTP last, so that /health and /readyz pass only when every other port is open.
+5. It reports that it is ready.
+
+At shutdown, the front ends close first. The member then transfers its leadership and stops.
+`startup` implements the individual steps.
 """
 
 from __future__ import annotations
@@ -169,7 +174,7 @@ class _Server:
         _log_startup(config)
         check_file_limit()
         MEMORY.set_limit(config.client_memory_bytes)
-        # Imports leave no garbage, and scanning their objects would take 20 ms.
+        # Imports leave no garbage, so spare the garbage collector from scanning their objects.
         gc.freeze()
         startup.check_ports(config)
         with usage_errors(BadKeyError, "--auth-token: "):
@@ -301,14 +306,16 @@ class _Server:
 
         @self._streams.callback
         def close_streams() -> None:
-            """Their clients then fail over to another member."""
+            """Closes the long-lived streams, so that their clients fail over to another member."""
             for close in (registry.service.close, *parts.additions.on_shutdown):
                 close()
 
         return parts
 
     async def _drain(self, grpc: Http2Transport) -> None:
-        # Reject the writes that still have no leader while their clients are still connected.
+        """Stops the gRPC server, and gives the requests in flight a grace period to finish."""
+        # If writes are still waiting for a leader halfway through, reject them. Their clients are
+        # still connected then, and learn that they can safely retry on another member.
         reject_timer = asyncio.get_running_loop().call_later(
             self._grace_s / 2, self.member.cluster.reject_leaderless_writes
         )

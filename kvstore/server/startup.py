@@ -152,9 +152,10 @@ async def start_member(member: Member, config: ServerConfig) -> None:
 
 
 def record_crashes(data_dir: Path) -> None:
-    """Writes the traceback of a fatal signal to a file, which the next start evaluates.
+    """Arranges for the traceback of a fatal signal to be written to a file in the data directory.
 
-    Does nothing in a new directory. Call it again after the start, which may remove the file.
+    The next start counts these crashes, because a corrupt store can crash LMDB. This does nothing
+    in a new directory. Call it again after the member has started, which may remove the file.
     """
     layout, flags = Layout(data_dir), os.O_WRONLY | os.O_APPEND | os.O_CREAT
     try:
@@ -196,8 +197,11 @@ def has_data(member: Member) -> bool:
 async def catch_up(
     member: Member, config: ServerConfig, ports: Ports, tls: TlsWrapper | None
 ) -> None:
-    """Serves only probes and metrics until the member has caught up for the first time, and has
-    applied its initial root password."""
+    """Waits until the member has caught up for the first time and applied its initial root
+    password.
+
+    Until then, the ports serve only probes and metrics.
+    """
     needs_authentication = config.root_password and not root_password.was_ever_enabled(member)
     if has_data(member) and not needs_authentication:
         return
@@ -223,7 +227,7 @@ def _waits_for(member: Member) -> str:
 
 
 def report_authentication(member: Member) -> None:
-    """Logs what has become of the initial root password."""
+    """Logs whether authentication is enabled, for a member that has an initial root password."""
     if member.users.state.enabled:
         _LOG.info("authentication is enabled; only `kvstore user passwd` changes root's password")
     else:
@@ -234,7 +238,11 @@ def report_authentication(member: Member) -> None:
 
 
 async def wait_for_data(member: Member) -> None:
-    """Waits for `has_data` without a timeout, because an empty response is worse than none."""
+    """Waits until the member has caught up for the first time.
+
+    There is no timeout, because a member without data would tell clients that their keys and
+    services do not exist.
+    """
     notice = asyncio.get_running_loop().call_later(_LOG_AFTER_S, _LOG.info, _waits_for(member))
     try:
         await poll_until(lambda: has_data(member), POLL_S)

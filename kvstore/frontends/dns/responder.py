@@ -141,8 +141,8 @@ class Responder:
         Returns `Deferred` if a local service must be parsed first or, with `may_wait`, if a remote
         datacenter has not responded yet.
         """
-        # A repeated query is not parsed. Only valid questions are cached, so a match proves that
-        # the name ends at the first zero byte.
+        # Look the question up in the cache without parsing it, assuming that the name ends at the
+        # first zero byte. Only valid questions are cached, so a hit proves the assumption.
         end = max(message.find(0, 12) + 5, 12)
         question = message[12:end]
         encoded = self._cached(question.lower())

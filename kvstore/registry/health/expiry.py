@@ -4,6 +4,11 @@
                                                                                  │
     catalog ─► actual state ────────────────────────────────────────────────────►┴─► BATCH entries
 
+A heartbeat renews an instance's lease. An instance whose TTL passes without one is *silent*, and is
+marked DOWN. Once its grace period has passed too, it is *overdue*, and is removed. If many
+instances of a service become silent together, the network may be at fault, so self-preservation
+can *hold* them instead (see `self_preservation`).
+
 Invariants:
 
 1. The manager reconciles desired and actual state. It writes each difference conditionally and
@@ -12,13 +17,13 @@ Invariants:
 3. A batch is valid only in the term in which it was built. A new leader gives an instance its full
    TTL again, unless its lease has a checkpoint. Active self-preservation continues, because its
    record is in the store.
-4. The manager wakes at each deadline. Mass expiry is written in many small entries, each when the
-   one before it has been applied, so it runs as fast as the cluster can apply it and other writes
-   wait behind at most one entry. All due instances are collected before the first is written.
+4. The manager wakes at each deadline. If many instances expire together, it writes many small
+   entries, and proposes each after the previous one has been applied. Other writes therefore wait
+   behind at most one entry. All due instances are collected before the first is written.
 5. Before an instance is removed, the lessor stops renewing its lease, so a successful renewal is
    never followed by that removal.
-6. Like a lease, an instance outlives its deadlines by the leader's longest stall since its last
-   heartbeat.
+6. If the leader stalls, heartbeats cannot reach it. As for a lease, an instance's deadlines are
+   therefore postponed by the longest stall since its last heartbeat.
 7. Only a heartbeat makes an instance routable again (see `held_instances`).
 
 An operator ends self-preservation through its record: deleting it lifts the hold, and setting
@@ -108,7 +113,8 @@ class _TrackedService:
         """The earliest time for the next review of `held`."""
         self.lookahead_until = 0.0
         self.expects_hold = False
-        """Whether the deadlines up to `lookahead_until` would start self-preservation."""
+        """Whether self-preservation will start if the instances that are due by `lookahead_until`
+        miss their heartbeats."""
 
     @property
     def covered(self) -> int:
@@ -127,7 +133,7 @@ class _TrackedService:
 class ExpiryManager:
     """Expires instances while this member is the leader.
 
-    `leadership_changed`, `renewed` and `holds_lease` are member hooks.
+    The member calls `leadership_changed`, `renewed` and `holds_lease` (see `observers.Overlay`).
     """
 
     def __init__(self, member: Member, catalog: Catalog) -> None:
@@ -139,8 +145,8 @@ class ExpiryManager:
         self._active: dict[ServiceName, None] = {}
         """Services whose self-preservation state is not idle."""
         self._pending: dict[InstanceName, list[CatalogEntry]] = {}
-        """New or changed instances with a lease that have not been processed yet, each with its
-        previous entries."""
+        """The new or changed instances with a lease that `_process_pending` has not handled yet.
+        The value lists the entries that the changes replaced."""
         self._confirmed: set[int] = set()
         self._todo: OrderedDict[int, None] = OrderedDict()
         """Leases of instances that may need a write."""
@@ -148,7 +154,8 @@ class ExpiryManager:
         self._in_flight: set[int] = set()
         """Leases of the instances in the batch that is being written."""
         self._new_states: dict[int, tuple[bytes, Instance]] = {}
-        """The value that this batch gives each instance, and the state that it encodes."""
+        """For each lease in that batch, the value that is being written and the instance that it
+        encodes."""
         self._deferred: set[int] = set()
         """Leases in the latest batch that were extended while it was being written."""
         self._dirty_records: dict[ServiceName, None] = {}
@@ -160,12 +167,12 @@ class ExpiryManager:
         self._next_check = 0.0
         """When the services in `_active` are checked next."""
         self._has_work = asyncio.Event()
-        """Set when there is work that no deadline announces."""
+        """Wakes the reconciliation loop for work that does not come from a deadline."""
         self._preparing = False
         self._supervisor = member.supervisor.scope("expiry")
         self._leader_tasks: list[asyncio.Task[None]] = []
         self._indexer = catalog.follow("expiry", self._changed)
-        """It runs only on the leader."""
+        """Reports changed instances. It runs only while this member is the leader."""
 
     # ---- member hooks --------------------------------------------------------------------
 
@@ -191,7 +198,7 @@ class ExpiryManager:
         await self._supervisor.stop()
 
     def renewed(self, leases: Sequence[int], now: float) -> None:
-        """Handles lease renewals, ignoring leases that do not belong to instances."""
+        """Counts lease renewals as heartbeats. Leases that belong to no instance are ignored."""
         if extending := self._member.renewals.extending:
             leases = [each for each in leases if not (each in extending and self._defer(each, now))]
         for lease in self._liveness.renewed(leases, now):
@@ -202,9 +209,11 @@ class ExpiryManager:
             self._has_work.set()
 
     def _defer(self, lease: int, now: float) -> bool:
-        """Postpones the removal of an instance that is marked as silent, or else returns False.
+        """Postpones the removal of a silent instance without making it routable again.
 
-        The instance recovers with the write of the request that extends its lease.
+        This is for a request that extends the lease and is about to write a new status. That write
+        brings the instance back. Returns False if the instance is not marked as silent, nor about
+        to be, in which case the extension counts as an ordinary heartbeat.
         """
         entry = self._entry(lease)
         if entry is None or entry.instance is None:
@@ -223,10 +232,11 @@ class ExpiryManager:
         return True
 
     def holds_lease(self, lease: int) -> bool:
-        """Returns whether this manager, rather than the lessor, is responsible for expiring the
+        """Returns whether this manager, rather than the lessor, is responsible for expiring a
         lease.
 
-        A checkpoint can leave a lease less time than a new leader needs to track all instances.
+        A new leader claims the leases of instances even before it tracks them. If such a lease has
+        a checkpoint, the lessor could otherwise expire it while the manager is still loading.
         """
         if lease in self._liveness:
             return True
@@ -267,7 +277,8 @@ class ExpiryManager:
     def _track(self, entry: CatalogEntry) -> None:
         """Tracks an instance if the registry granted its lease."""
         if not entry.owned:
-            self._untrack(entry.lease, entry.name)  # overwritten by a client
+            # A client has overwritten the key, so the registry no longer manages its lease.
+            self._untrack(entry.lease, entry.name)
             return
         instance = entry.valid_instance
         lease = entry.lease
@@ -288,13 +299,14 @@ class ExpiryManager:
             self._member.clock(),
         )
         if silent or self._liveness.is_silent(lease):
-            # Other instances need no write.
+            # Only for these instances can the stored status differ from the heartbeat state.
             self._todo[lease] = None
 
     def _inherited_idle_s(self, lease: int) -> float:
-        """Returns for how long earlier leaders received no heartbeat, if a checkpoint shows that.
+        """Returns how long the instance had gone without a heartbeat under earlier leaders.
 
-        A heartbeat is acknowledged only after the checkpoint has been cleared.
+        A lease checkpoint proves that time, because a heartbeat is acknowledged only after the
+        checkpoint has been cleared. Without a checkpoint, the result is 0.
         """
         stored = self._member.machine.leases.get(lease) if self._preparing else None
         if stored is None or not stored.remaining_s:
@@ -303,8 +315,7 @@ class ExpiryManager:
         return 0.0 if remaining_s is None else max(0.0, stored.ttl_s - remaining_s)
 
     def _handle_reregistration(self, states: Sequence[CatalogEntry]) -> None:
-        """Treats re-registration as a heartbeat for an instance that is tracked as having missed
-        one.
+        """Counts a new registration of a silent instance as a heartbeat.
 
         The heartbeat that accompanied the registration may have gone to the previous leader.
         """
@@ -411,8 +422,11 @@ class ExpiryManager:
                     self._has_work.set()
 
     def _is_own_write(self, entry: CatalogEntry) -> bool:
-        """Returns whether an entry comes from the batch that is being written, and if so spares it
-        the parsing. It needs no processing, because whatever has happened since is in `_todo`."""
+        """Returns whether an entry is the result of the batch that this manager is writing.
+
+        If it is, the entry gets the instance that the manager already has, which saves parsing it.
+        Such an entry needs no processing, because any later event has put its lease in `_todo`.
+        """
         new_state = self._new_states.pop(entry.lease, None)
         if new_state is None or new_state[0] != entry.value:
             return False
@@ -460,7 +474,11 @@ class ExpiryManager:
             self._check_services(now)
 
     def _look_ahead(self, service: ServiceName, until: float) -> None:
-        """Determines whether enough instances are about to miss their heartbeats to be held."""
+        """Predicts whether self-preservation will start by the time `until`.
+
+        If it will, the first instances that miss their heartbeats are not marked DOWN yet, so that
+        they can be held together with the rest.
+        """
         tracked = self._services[service]
         missing = len(tracked.self_preservation.missed)
         for entry in self._catalog.entries(service):
@@ -583,11 +601,12 @@ class ExpiryManager:
                 self._todo.update(dict.fromkeys(writable))
 
     def _hold_unwritten(self, service: ServiceName) -> tuple[int, ...]:
-        """Also holds the instances that missed their heartbeats earlier but are not DOWN yet.
+        """Extends a new hold to the instances that are silent but have not been marked DOWN yet.
 
-        Their writes are delayed, or an earlier hold has just released them. Observers must not see
-        them go DOWN while self-preservation is active. The exception is an instance whose writes
-        keep failing, because repeated holds could otherwise postpone its removal forever.
+        Such an instance's write has been delayed, or an earlier hold has just released it. Clients
+        must not see it go DOWN while self-preservation is active. An instance that has been silent
+        for very long, because its writes keep failing, is not included. Repeated holds could
+        otherwise postpone its removal forever.
         """
         tracked = self._services[service]
         self_preservation = tracked.self_preservation
@@ -617,13 +636,15 @@ class ExpiryManager:
     # ---- writing ---------------------------------------------------------------------------
 
     async def _keep_log_time(self) -> None:
+        """Keeps log time close to the members' clocks while this member is the leader."""
         member = self._member
         while True:
             delay_s = limits.EXPIRY_TICK_S
             try:
                 if not self._preparing:  # `_resume` needs the previous leader's time.
                     await _update_log_time(member, member.term, bool(self._catalog.services))
-            except EtcdError as error:  # It can last until an operator upgrades a member.
+            # This can keep failing until an operator upgrades a member, so retry slowly.
+            except EtcdError as error:
                 _LOG.warning("cannot update the time of the service history: %s; retrying", error)
                 delay_s = limits.CLOCK_STEP_S
             await asyncio.sleep(delay_s)
@@ -718,7 +739,8 @@ class ExpiryManager:
         elif item.action == BatchAction.PUT_KEEP and lease in self._names:
             self._todo[lease] = None
             if lease in self._deferred and not self._defer(lease, self._member.clock()):
-                # It is not DOWN, so no write will revive it.
+                # The write did not mark the instance DOWN, so the request that extended the lease
+                # has nothing to undo. Count the extension as a heartbeat.
                 self.renewed((lease,), self._member.clock())
 
     def _deletions(self) -> Iterator[tuple[int, BatchItem | None]]:
@@ -758,8 +780,10 @@ class ExpiryManager:
         return tracked is not None and tracked.self_preservation.engaged
 
     def _has_stale_record(self, lease: int) -> bool:
-        """Returns whether self-preservation has ended but its record, which must be deleted first,
-        still exists."""
+        """Returns whether the service's self-preservation has ended, but its record still exists.
+
+        The record must be deleted before any of the service's instances is written.
+        """
         name = self._names.get(lease) if self._dirty_records else None
         return (
             name is not None
@@ -769,6 +793,8 @@ class ExpiryManager:
         )
 
     def _heartbeat_item(self, lease: int, now_ms: int) -> BatchItem | None:
+        """Returns the write that stores an instance's heartbeat state, or None if none is
+        needed."""
         entry = self._processed_entry(lease)
         if entry is None or entry.instance is None:
             return None
@@ -793,6 +819,7 @@ class ExpiryManager:
         )
 
     def _removal_item(self, lease: int) -> BatchItem | None:
+        """Returns the write that removes an overdue instance, and stops renewals of its lease."""
         entry = self._processed_entry(lease)
         if (
             entry is None
@@ -867,12 +894,14 @@ def _is_silent(entry: CatalogEntry) -> bool:
 
 
 # ---- log time ------------------------------------------------------------------------------------
-# Log time dates the service history, and follows the latest clock of any proposer, so a clock that
-# is ahead stops it. The leader then enables the feature `CLOCK_CORRECTION` and sets it back. From
-# then on, log time jumps only to the median of the members' clocks.
+# Log time is the replicated clock that dates the service history. It follows the latest clock of
+# any proposer, so one clock that is far ahead would freeze it until real time catches up. If that
+# happens, the leader enables the feature `CLOCK_CORRECTION` and sets log time back. From then on,
+# log time makes large jumps only to the median of the members' clocks.
 
 
 async def _update_log_time(member: Member, term: int, has_instances: bool) -> None:
+    """Advances log time if it is behind the members' clocks, or corrects it if it is far ahead."""
     features, step_ms = member.maintenance.features, limits.CLOCK_STEP_S * 1000
     is_enabled = CLOCK_CORRECTION in member.machine.features
     behind_ms = member.wall_ms() - member.machine.clock_ms

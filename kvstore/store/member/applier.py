@@ -1,21 +1,25 @@
 """Applies committed entries to the state machine and delivers their results.
 
-Entries are applied in batches. Each batch is one store transaction and runs in slices, so that
-Raft, ticks and disk I/O proceed in between. A partly applied batch is never visible.
+Entries are applied in batches, and each batch is one store transaction. A batch runs in time
+slices, so that Raft, ticks and disk I/O proceed in between. Readers never see a partly applied
+batch.
 
-Every write is completed in one place, `Applier._complete`, and in this order: it is applied, the
-observers are notified, its proposer gets the response, and watchers get its events.
+Every write is completed in one place, `Applier._complete`. It notifies the observers, then responds
+to the client, and then passes the events to watchers.
 
-A small batch of single-key changes is *held* instead of being committed on its own (see `machine`).
-It counts as applied, and is flushed to the store with others when writes pause, on a range read, or
-when enough changes or ticks have accumulated. etcd's backend batches commits for the same reason: a
-commit costs as much as the apply. Held changes that are lost in a crash are replayed from the log.
+Committing a store transaction costs about as much as applying a small batch. A small batch of
+single-key changes is therefore *held*: it counts as applied, but its transaction stays open for the
+following batches. The held batches are *flushed*, which commits the transaction, when writes pause,
+when a read needs a view of the store, or when enough changes or ticks have accumulated. If the
+member crashes first, it replays them from the log. etcd's backend batches its commits in the same
+way.
 
-A batch that turns out to be long (deleting a million keys takes seconds) is restarted in a
-transaction that commits in a thread, because the commit alone can take half a second.
+Committing a very large batch, such as the deletion of a million keys, would block the event loop. A
+batch that turns out to be long is therefore restarted in a transaction that commits in a thread.
 
-While compacted versions are about to fill the quota, only one small batch is applied per tick, so
-that the sweep can catch up.
+A compaction only marks old versions as obsolete, and a background *sweep* deletes them. If the
+versions that await the sweep are about to fill the quota, only one small batch is applied per tick,
+so that the sweep can catch up.
 """
 
 from __future__ import annotations
@@ -73,7 +77,7 @@ _MEMBER_KINDS: Final = frozenset(
 _PUT: Final = bytes((CommandKind.PUT,))
 _ZNODES: Final = bytes((CommandKind.ZNODES,))
 _QUOTA_STEPS: Final = 32
-"""A batch fills at most this fraction of the quota, unless it is a single entry."""
+"""A batch may add at most the quota divided by this number, unless it is a single entry."""
 
 
 class Applier:
@@ -101,8 +105,11 @@ class Applier:
         on_removed: Callable[[], None],
         call_from_thread: Callable[[Callable[[], None]], None] | None,
     ) -> None:
-        """`call_from_thread` runs a callback on the event loop. Without it, long batches commit
-        synchronously too."""
+        """Creates an applier that continues from the applied index of `machine`.
+
+        `call_from_thread` lets another thread run a callback on the event loop. If it is None, long
+        batches are committed synchronously like all others.
+        """
         self.machine = machine
         self.applied_index = machine.applied_index
         self._member_id = member_id
@@ -145,7 +152,8 @@ class Applier:
         self._batch_bytes = 0
         self._applied_in_tick = False
         self.recorded: list[Entry] | None = None
-        """If set, the applied entries are appended to it."""
+        """While this is a list, every applied entry is appended to it, so that it can be replayed
+        on a copy of the store."""
         self.recorded_bytes = 0
 
     @property
@@ -162,7 +170,10 @@ class Applier:
 
     @property
     def is_held(self) -> bool:
-        """Whether the store must not be written to, because its file may not grow."""
+        """Whether applying is suspended because the store's file has no disk space to grow into.
+
+        This is unrelated to held batches.
+        """
         return self.machine.file_bytes > self.max_file_bytes
 
     @property
@@ -174,7 +185,10 @@ class Applier:
 
     @property
     def _max_held_entries(self) -> int:
-        """Held entries are not in the store's size, so they may take little of the quota."""
+        """The number of entries that may be held at a time.
+
+        Held entries do not count toward the store's size yet, so a small quota lowers the limit.
+        """
         quota_bytes = self.machine.config.quota_bytes
         if quota_bytes <= 0:
             return HELD_ENTRIES
@@ -182,7 +196,7 @@ class Applier:
 
     @property
     def _max_output_bytes(self) -> int:
-        """Small entries can write much, so a batch also ends when it has written this much."""
+        """The amount of data after which a batch ends. Even small entries can write a lot."""
         quota_bytes = self.machine.config.quota_bytes
         if quota_bytes <= 0:
             return APPLY_BATCH_BYTES
@@ -217,7 +231,10 @@ class Applier:
         self.flush()
 
     def tick(self) -> None:
-        """Schedules a flush of the held entries, unless they are few, recent and still growing."""
+        """Schedules a flush of the held entries.
+
+        The flush is put off while writes keep arriving, until the entries are too many or too old.
+        """
         self._applied_in_tick = False
         growing = self.applied_index > self._applied_at_tick
         self._applied_at_tick = self.applied_index
@@ -256,7 +273,7 @@ class Applier:
             self._observers.changed(None)
 
     def step(self) -> bool:
-        """Applies about APPLY_SLICE_OPERATIONS operations. Returns whether more work is pending."""
+        """Applies one time slice of the queued entries. Returns whether more work is pending."""
         if self._committing:
             return False
         self._slice_ends_at = self._clock() + APPLY_SLICE_S
@@ -290,7 +307,9 @@ class Applier:
         if complete:
             self._commit(self._batch)
         elif self._slices == LONG_BATCH_SLICES and self._call_from_thread is not None:
-            # Redoing the work so far is cheaper than committing on the event loop.
+            # The batch has turned out to be long. Restart it in a transaction that can commit in a
+            # thread, because redoing a few slices is better than blocking the event loop for the
+            # commit.
             self._batch.abandon()
             waiting = self._proposals.waiting
             self._batch = self.machine.begin(self._entries, waiting, long=True)
@@ -307,12 +326,11 @@ class Applier:
             self._batch_bytes -= len(self._queue[0].data)
 
     def _may_be_held(self) -> bool:
-        """Returns whether the batch is small and has no large ranges, so that it applies quickly.
+        """Returns whether the next batch may be held, and if so counts it among the held entries.
 
+        A held batch is applied without yielding, so it must be small and have no large ranges.
         Membership entries are never held, and neither are revocations of leases, unless the lease
         belongs to an instance.
-
-        Holding batches makes one client's puts 1.2 times as fast on a two-core host.
         """
         entries, machine = self._entries, self.machine
         size_bytes = self._batch_bytes
@@ -329,7 +347,8 @@ class Applier:
             if not named or changes > max_changes:
                 return False
             if kind_of(entry.data) != _ZNODES:
-                # It may overwrite a znode, which a later entry would then have to decode again.
+                # This entry may overwrite a ZooKeeper node. A later entry would then have to decode
+                # the node again, so it cannot count on the cache.
                 is_cached = _is_never_cached
         self._held_entries += changes + size_bytes // HELD_ENTRY_BYTES
         return True
@@ -380,13 +399,13 @@ class Applier:
         return entries
 
     def _complete(self, batch: ApplyBatch) -> None:
-        """Publishes the effects of a committed batch, and so completes its writes."""
+        """Completes the writes of an applied batch: notifies observers, clients and watchers."""
         faults.point("apply.after")
         entries, self._entries = self._entries, []
         self.applied_index = entries[-1].index
         self._record(entries, batch)
 
-        # The member's own components catch up with the state machine.
+        # First update the member's own parts: users, membership, proposals, leases and Raft.
         if batch.logins or self.machine.auth is not self._auth:
             self._notify_auth(batch.logins)
         members_changed = False
@@ -427,7 +446,7 @@ class Applier:
         faults.point("apply.answered")
 
     def _record(self, entries: list[Entry], batch: ApplyBatch) -> None:
-        """Measures a batch, and retains its entries if they are being recorded."""
+        """Records how long a batch took, and appends its entries to `recorded` if that is set."""
         if self.recorded is not None:
             self.recorded += entries
             self.recorded_bytes += max(self._batch_bytes, batch.output_bytes)

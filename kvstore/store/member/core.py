@@ -1,24 +1,27 @@
-"""The core of a member as a step function, without I/O, a clock or an event loop.
+"""The core of a member, which connects Raft to the state machine and to waiting clients.
 
-Its inputs are ticks, messages, writes, reads and disk completions. `turn` returns a `Work` that
-lists what to send and persist. The server (`kvstore.store.member.loop`) and the simulator drive the
-same core.
+The core has no I/O, clock or event loop of its own. A *driver* passes it ticks, messages, writes
+and reads, and then calls `turn`. That runs Raft once on all queued input, sends the resulting
+messages through a callback, and returns a `Work` that tells the driver what to write to disk. The
+server (`kvstore.store.member.loop`) and the simulator drive the same core.
 
     inputs                       turn()                          the driver
     write(), read()   ──►  queue ─► raft ─► Ready ─► Work  ──►   messages: send now
     receive(messages) ──►                    │                   persist: write + fdatasync,
     tick()            ──►                    │                            then persisted()
     persisted()       ──►                    ▼                   snapshot_targets: create, send
-                              committed entries, reads
-                              apply_slice() ─┴─► machine ─► observers, responses, watchers
+                            committed entries, reads
+                            apply_slice() ─┴─► machine ─► observers, responses, watchers
 
 Rules:
+
 1. Raft withholds votes and acknowledgments until `persisted` is called.
-2. At most one WAL write is in flight, and entries that arrive meanwhile form the next one. On the
-   leader, client writes wait for it too, so each WAL write yields one append per follower.
-3. Only the proposing member responds to an entry, once it has applied it.
-4. The commit index is persisted with the next entries, not on its own, unless it covers a
-   membership change. After a crash, the store's applied index is more recent anyway.
+2. At most one write to the write-ahead log (WAL) is in flight, and the entries that arrive
+   meanwhile form the next one. The leader also keeps clients' writes queued during that time, so
+   that each WAL write corresponds to one append message per follower.
+3. Only the member that proposed an entry responds to the client, after it has applied the entry.
+4. A new commit index causes no WAL write of its own, unless it covers a membership change. It is
+   written with the next entries. After a crash, the store's applied index is more recent anyway.
 5. The state and the applied index change in one transaction. Raft is notified only afterwards.
 
 See `membership.validator` for the membership rules, and `data` for files and startup.
@@ -82,7 +85,8 @@ _INTERNAL_KINDS: Final = frozenset(
 _READY_ROUNDS: Final = 8
 """The maximum number of Ready values per turn. Processing one may produce another."""
 _LED_TICKS: Final = 2
-"""The number of ticks after a leader's last message for which lease checkpoints count down."""
+"""A member counts lease checkpoints down only if it has received a message from its leader within
+this many ticks. Without a leader, clients cannot renew their leases."""
 
 _Ready = Callable[[EtcdError | None], None]
 LogWriter = Callable[[HardState | None, Sequence[Entry]], WalBatch]
@@ -112,8 +116,12 @@ class MemberCore:
         on_members: Callable[[], None] = lambda: None,
         call_from_thread: Callable[[Callable[[], None]], None] | None = None,
     ) -> None:
-        """`wall_s` returns Unix time, for the journal and to detect a suspended host.
-        `on_members` is called when the members change. See `Applier` for `call_from_thread`."""
+        """Creates the core and its parts.
+
+        `clock` returns monotonic time. `wall_s` returns Unix time, which dates the journal and
+        reveals that the host was suspended. `on_members` is called when the cluster's members
+        change. See `Applier` for `call_from_thread`.
+        """
         self._on_members = on_members
         self.observers = Observers()
         self._wall_s = wall_s
@@ -247,8 +255,12 @@ class MemberCore:
         term: int = 0,
         growth_bytes: int = 0,
     ) -> None:
-        """Replicates a command on behalf of `principal`, and calls `done` once it is applied
-        locally. `growth_bytes` is what it adds to the store, if that is more than its size."""
+        """Queues a command for the log, and calls `done` once this member has applied it.
+
+        `principal` identifies the client, whose permissions are checked when the entry is applied.
+        If `term` is nonzero, the write fails instead of being proposed in any other term. A command
+        that adds more to the store than its own size passes that amount as `growth_bytes`.
+        """
         # Internal commands have their own limits, and must not fail on the client request limit.
         is_request = kind not in _INTERNAL_KINDS and not is_member(principal)
         if not self._admits(len(payload) if is_request else 0, done):
@@ -267,8 +279,11 @@ class MemberCore:
         self.proposals.enqueue(request_id, data)
 
     def _write_as_leader(self, kind: int, payload: bytes, done: Done[ApplyResult]) -> None:
-        """Like `write`, for a command that is valid only in this term and limits its own rate, so
-        that overload must not reject it."""
+        """Queues a command of the leader itself, such as a lease expiry, for the current term only.
+
+        Unlike `write`, this never rejects the command because of overload. The callers limit their
+        own rate.
+        """
         request_id = self.proposals.new_id()
         self.proposals.wait(request_id, done, self.clock(), len(payload)).term = self.term
         self.proposals.enqueue(request_id, encode(kind, request_id, payload))
@@ -319,8 +334,10 @@ class MemberCore:
             self.jobs.add(read)
 
     def peek(self, keys: Sequence[bytes]) -> list[bytes | None] | None:
-        """Returns the encoded KeyValue of each key in the local state, at once. Returns None if the
-        store is closed or about to be replaced."""
+        """Returns the encoded KeyValue of each key from the local state, without waiting.
+
+        The result can be stale. Returns None if the store is closed or about to be replaced.
+        """
         if self._stopped or self.jobs.paused:
             return None
         with self.machine.peek() as view:
@@ -345,9 +362,10 @@ class MemberCore:
             self.rounds.add(ready, self.clock(), applied=applied)
 
     def confirm_leadership(self, ready: _Ready, *, applied: bool = True) -> None:
-        """Like `confirm` on a leader, but fails as soon as it is deposed.
+        """Like `confirm`, but fails as soon as this member stops being the leader.
 
-        A renewal must reach the next leader without waiting for this member's disk.
+        Lease renewals use it. They must be forwarded to the next leader at once, instead of waiting
+        for this member, whose disk may be the reason why it was deposed.
         """
         self._confirming[ready] = None
         self.confirm(partial(self._finish_confirming, ready), applied=applied)
@@ -363,8 +381,11 @@ class MemberCore:
         return self.lessor.try_renew(lease_id, now) if self._may_renew(now) else 0
 
     def renew(self, lease_ids: Sequence[int], done: Done[list[int]], *, wait: bool = True) -> bool:
-        """Calls `Lessor.renew` once a quorum has confirmed the leader, or at once if one recently
-        has. Returns whether a turn is needed. Leader only."""
+        """Renews leases on the leader, and passes their TTLs to `done` (see `Lessor.renew`).
+
+        A deposed leader must not renew a lease, so this first waits for a quorum to confirm the
+        leadership, unless a quorum has just done so. Returns whether the driver must run a turn.
+        """
         now = self.clock()
         if self._may_renew(now) and not self._must_be_up_to_date(lease_ids):
             self.lessor.renew(lease_ids, now, done, wait=wait)
@@ -381,12 +402,12 @@ class MemberCore:
         return True
 
     def _may_renew(self, now: float) -> bool:
-        """Returns whether a recent quorum confirmation lets this leader renew leases on its own.
+        """Returns whether this leader may renew leases without asking a quorum first.
 
-        A majority has been in contact with this leader since then, and will not elect another one
-        this soon (`Timing`) except in a leadership transfer, which disables this shortcut for the
-        term. Even then, a new leader would grant every lease its full TTL plus an election timeout,
-        which outlasts the renewal confirmed here.
+        It may if a quorum has confirmed it within `Timing.confirmed_s`, because those members will
+        not elect another leader so soon. A leadership transfer is the exception, so starting one
+        disables this shortcut for the rest of the term. Even if another leader were elected, it
+        would give every lease its full TTL plus an election timeout, which outlasts this renewal.
         """
         is_recent = self.rounds.confirmed_within(self._confirmed_s, now)
         return is_recent and not self.raft.sent_timeout_now and self._has_applied_all()
@@ -398,11 +419,11 @@ class MemberCore:
         return caught_up and applier.machine.applied_term == self.term
 
     def _must_be_up_to_date(self, lease_ids: Sequence[int]) -> bool:
-        """Returns whether these renewals must wait for all committed entries to be applied.
+        """Returns whether these renewals must wait until all committed entries are applied.
 
-        An unknown lease may have just been granted. A known lease may be revoked by an unapplied
-        entry, either of an earlier leader or one that a follower has already applied and
-        acknowledged to its client.
+        If a lease is unknown, an entry that is not applied yet may grant it. If it is known, such
+        an entry may revoke it, and a client may already have been told so by an earlier leader or
+        by a faster follower.
         """
         leases = self.machine.leases
         return not self._has_applied_all() or any(each not in leases for each in lease_ids)
@@ -416,7 +437,7 @@ class MemberCore:
             self.lost_leader.on_message(messages[0].sender)
 
     def tick(self) -> None:
-        """Advances logical time by one tick."""
+        """Advances Raft's timers by one tick, and fails the requests that have timed out."""
         now = self.clock()
         slow_disk_detections = self.raft.slow_disk_detections
         self.raft.tick()
@@ -440,8 +461,10 @@ class MemberCore:
             self._tick_leases(now)
 
     def _tick_leases(self, now: float) -> None:
-        """Samples the leader's progress, and has the next turn look at the leases."""
-        # A renewal's permission check waits while reads are paused, even if nothing is committed.
+        """Records whether the leader is stalled, and makes the next turn check the lease
+        deadlines."""
+        # While reads are paused, a renewal cannot pass its permission check. That is a stall even
+        # if there is nothing to apply, so report the applied index as behind.
         applied = -1 if self.jobs.paused else self.applier.applied_index
         waiting_since = min(self.rounds.waiting_since, self.checkpointer.waiting_since)
         self.stalls.tick(now, self.raft.commit_index, applied, waiting_since)
@@ -558,7 +581,10 @@ class MemberCore:
         return Work(persist, batch, targets, fetches)
 
     def _take_persist(self, persist: Persist) -> Persist | None:
-        """Marks a persist as in flight, or completes it if it needs no disk write (rule 4)."""
+        """Starts one of Raft's disk writes, and returns it for the driver to perform.
+
+        If only the commit index has changed, reports it to Raft as done and returns None (rule 4).
+        """
         assert self.persisting is None, "a persist is already in flight"
         if persist.hard_state is not None:
             self.hard_state = persist.hard_state
@@ -590,11 +616,11 @@ class MemberCore:
         return self._encode_log(()) if self._unwritten else None
 
     def _may_propose(self) -> bool:
-        """Returns whether writes may be proposed now.
+        """Returns whether the queued writes may be passed to Raft now.
 
-        A leader holds them during a WAL write (rule 2) and while its log is full. A tick lifts both
-        holds, so that a slow local disk does not idle the followers. It also holds them during a
-        leadership transfer.
+        A leader keeps them queued during a WAL write (rule 2), and while too much of its log is
+        uncommitted. The next tick ends both waits, so that a slow disk on the leader does not leave
+        the followers idle. A leader also keeps writes queued during a leadership transfer.
         """
         if self.leader_id == NO_NODE or self.proposals.throttled:
             return False
@@ -670,6 +696,7 @@ class MemberCore:
         return more
 
     def _timeout_error(self, pending: Pending) -> EtcdError:
+        """Returns etcd's timeout error that names the likely cause, such as a leader failure."""
         return timeout_error(
             pending.started,
             own_id=self.member_id,

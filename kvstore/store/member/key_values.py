@@ -1,8 +1,9 @@
-"""`Member.kv`: reads of the state, batches of writes, and the indexers that follow keys.
+"""`Member.kv`, through which front ends read keys, write batches and keep derived indexes.
 
-Linearizable reads are retried after a leader change, except those of etcd's Range and Txn, which
-fail as they do in etcd. Writes and renewals need no retry here: `proposals` proposes lost entries
-again, and `leases.calls` forwards renewals to the new leader.
+If a leader change interrupts a linearizable read, this module retries it. etcd's Range and Txn RPCs
+are the exception: they fail as they do in etcd, and the client retries. Writes and renewals need no
+retry here, because `proposals` proposes lost entries again and `leases.calls` forwards renewals to
+the new leader.
 """
 
 from __future__ import annotations
@@ -44,9 +45,9 @@ from kvstore.store.statemachine.quota import batch_cost
 from kvstore.store.statemachine.reads.ranges import RangeResult
 
 _Page = tuple[int, RangeResult]
-"""The result of a range read, after the store's revision."""
+"""The store's revision at the time of a range read, and the result of the read."""
 _DECODED_COPIES = 3
-"""The memory of a result that the member joins and decodes, as a multiple of its size."""
+"""A result that the member joins and decodes takes this many times its size in memory."""
 
 
 class KeyValues:
@@ -88,8 +89,10 @@ class KeyValues:
         *,
         on_ready: Callable[[], None] = do_nothing,
     ) -> KeyIndexer:
-        """Returns the indexer of an index of the keys under `prefixes`. The caller must start it.
-        See `indexes.indexer` for its guarantees."""
+        """Creates an indexer that passes the keys under `prefixes`, and their changes, to `apply`.
+
+        The caller must start the indexer. See `indexes.indexer` for its guarantees.
+        """
         keys: dict[bytes, None] = {}
 
         def decode_and_apply(changes: Sequence[Change]) -> None:
@@ -117,12 +120,15 @@ class KeyValues:
         on_ready: Callable[[], None] = do_nothing,
         is_quick: Callable[[Sequence[Change]], bool] | None = None,
     ) -> KeyIndexer:
-        """Like `follow`, for a large or busy index. It decodes nothing, and keeps no copy of the
-        keys.
+        """Like `follow`, but cheaper for a large or busy index.
 
-        `held_keys` lists the keys that the index holds, some of which `apply` deletes during the
-        iteration. With None, the indexer delivers events only. Keys under the `excluded` prefixes
-        are neither read nor delivered.
+        The indexer does not decode the changes, and keeps no list of the keys. Instead, `held_keys`
+        must return the keys that the index holds, so that the indexer can find those that were
+        deleted while it missed changes. `apply` may delete keys while that result is being
+        iterated.
+
+        If `held_keys` is None, the indexer delivers only new changes, and not the existing keys.
+        Keys under the `excluded` prefixes are neither read nor delivered.
         """
         return KeyIndexer(
             self.indexers,
@@ -138,8 +144,11 @@ class KeyValues:
         )
 
     def subscribe_to_lost_locks(self, callback: Callable[[LostLock], None]) -> None:
-        """Passes each of Consul's locks whose session ends to `callback`. They are results of a
-        commit, like logins, and need not be stored in any key."""
+        """Calls `callback` for each Consul lock that is lost because its session has ended.
+
+        An indexer cannot report this, because the loss is a result of applying an entry and may
+        leave no trace in any key.
+        """
 
         def report(_changes: object) -> None:
             for lost in self._core.applier.machine.lost_locks:
@@ -158,8 +167,12 @@ class KeyValues:
         has_memory: bool = False,
         retry: bool = True,
     ) -> None:
-        """Runs an arbitrary read job on a view. See `Read` for `caller`, `short` and `has_memory`.
-        Without `retry`, a leader change fails the read."""
+        """Runs the job that `start` creates on a view of the store, and passes its result to
+        `done`.
+
+        All reads go through this method. See `Read` for `caller`, `short` and `has_memory`. If
+        `retry` is False, a leader change fails the read.
+        """
         if linearizable and retry:
             send = partial(
                 self.read,
@@ -193,7 +206,10 @@ class KeyValues:
         self._loop.wake()
 
     def _retry_denied(self, read: Read, result: object, error: EtcdError | None) -> None:
-        """Completes a local read, or runs it again after catching up if it was denied."""
+        """Completes a serializable read, or runs it again if permission was denied.
+
+        This member may not have applied a recent grant yet, so it catches up before the retry.
+        """
         if error is None or not is_denied(error) or not self._member.leader_id:
             read.done(result, error)
         else:
@@ -222,7 +238,8 @@ class KeyValues:
             return ReadResult(view.revision, body)
 
         short = _reads_few_keys(request)
-        if caller is None and has_task_reservation():  # which covers this read
+        # The calling task has already reserved memory for this read.
+        if caller is None and has_task_reservation():
             self.read(job, done, linearizable=not serializable, short=short)
             return
         # The results of the operations are joined, which makes a second copy.
@@ -234,7 +251,8 @@ class KeyValues:
     ) -> None:
         """Reads a range. The read is linearizable unless `request.serializable` is set.
 
-        Without a caller, the member reads for itself, which is not charged to its clients' account.
+        The result counts toward the memory limit for clients. If `caller` is None, the member is
+        reading for itself, and the result is not counted.
         """
         deliver: Done[_Page] = converted(lambda page: ReadResult(page[0], page[1].body), done)
         linearizable, short = not request.serializable, not request.range_end
@@ -254,7 +272,8 @@ class KeyValues:
             self._metered_response(request, done, caller, not request.serializable)
             return
 
-        # Most single keys are small, and are read without the cost of a meter.
+        # Most values are small, so read a single key without reserving memory first. If the value
+        # turns out to be too large for that, read it again with a reservation.
         def assemble(page: _Page | None, error: EtcdError | None) -> None:
             if page is None:
                 done(None, error)
@@ -281,6 +300,7 @@ class KeyValues:
         caller: Caller | None,
         linearizable: bool,
     ) -> None:
+        """Like `range_response`, but reserves memory for the result while it is read."""
         read = MeteredRead(self.read, partial(_read_range, request, caller, 0), caller, retry=False)
         deliver = read.releasing(done)
 
@@ -299,7 +319,7 @@ class KeyValues:
         read.send(assemble, linearizable=linearizable)
 
     def _join_in_thread(self, parts: list[bytes], done: Done[bytes]) -> None:
-        """Joins a large response, which at 200 MB would block the event loop for 0.1 s.
+        """Joins the parts of a large response in a thread, because that would block the event loop.
 
         The worker frees the parts, so only one response at a time is in memory twice.
         """
@@ -360,7 +380,7 @@ class KeyValues:
 
 
 class ElectionRetry:
-    """One read, which `start` sends again until it has a result that no election caused."""
+    """Repeats a read that fails because the leader has changed, until a timeout."""
 
     __slots__ = ("_deadline", "_done", "_send", "_timeout_s")
 
@@ -413,13 +433,14 @@ def _read_range(
 async def range_chunks(
     kv: StateReader, request: rpc_pb2.RangeRequest, max_bytes: int, caller: Caller | None = None
 ) -> AsyncIterator[tuple[int, bytes, bool]]:
-    """Reads a range in chunks of (revision, RangeResponse without header, is last), at the
-    revision of the first chunk.
+    """Reads a range in chunks, all at the revision of the first one.
 
-    The concatenated chunks equal the response of `range`. Only the last one has `count` and
-    `more`. No view stays pinned between chunks, so a slow reader holds only one chunk, but it
-    fails with COMPACTED if its revision is compacted meanwhile. In any other order than
-    that of the keys, the whole result is read before the first chunk.
+    Yields (revision, encoded RangeResponse without its header, whether it is the last chunk). The
+    concatenated chunks equal the response of `range`. Only the last one has `count` and `more`.
+
+    No view of the store stays open between chunks, so a slow reader holds only one chunk. In
+    return, the read fails with COMPACTED if its revision is compacted meanwhile. If the request
+    sorts by anything but the key, the whole result is read before the first chunk.
     """
     if request.count_only:
         revision, result = await _page(kv, request, caller, linearizable=not request.serializable)
@@ -436,7 +457,8 @@ async def range_chunks(
     total, returned = result.count, result.returned
     while True:
         size = _next_size(size, sum(map(len, result.chunks)), max_bytes)
-        # The number of keys was chosen from the previous values, so there can be too many to join.
+        # The page size was estimated from the previous page. If the values are much larger now, the
+        # page is too large to join at once, so yield it in parts.
         while sum(map(len, result.chunks)) > SLICE_BYTES:
             yield revision, result.chunks.pop(0), False
             await asyncio.sleep(0)
@@ -445,7 +467,8 @@ async def range_chunks(
         yield revision, _without_totals(result), False
         part.key = result.last_key + b"\x00"
         part.limit = min(size, limit - returned) if limit > 0 else size
-        del result  # its reservation ends here
+        # Release the memory reserved for this page before reading the next.
+        del result
         _, result = await _page(kv, part, caller, linearizable=False)
         returned += result.returned
     yield revision, _without_totals(result) + _totals(result.more, total), True
@@ -457,7 +480,8 @@ async def _page(
     frozen = rpc_pb2.RangeRequest()
     frozen.CopyFrom(request)
     reading = partial(_read_range, frozen, caller, SLICE_BYTES)
-    if caller is None:  # the member's own readers account for what they keep
+    # The member's own readers account for the memory that they keep.
+    if caller is None:
         return await kv.read_async(reading, linearizable=linearizable)
     return await read_metered(
         kv, reading, copies=_DECODED_COPIES, linearizable=linearizable, caller=caller

@@ -1,10 +1,11 @@
 """Drives a member's core on the event loop, and performs the I/O that it requests.
 
-A *turn* is one step of the core. It runs at the end of the loop iteration in which input arrived,
-so that all input of that iteration enters Raft together. (While writes arrive one at a time there
-is nothing to batch, and each triggers a turn immediately.) Turns continue during a WAL write: only
-the next write waits for it, not ticks, messages, reads or applies. The loop never sleeps to fill a
-batch.
+A *turn* is one call of `MemberCore.turn`, followed by a time slice of applying entries, running
+reads and serving watchers. It runs at the end of the loop iteration in which input arrived, so that
+all input of that iteration enters Raft together. (While writes arrive one at a time there is
+nothing to batch, and each triggers a turn immediately.) The write-ahead log (WAL) is written in a
+thread, so ticks, messages, reads and applies continue meanwhile. Only the next WAL write has to
+wait. The loop never sleeps to fill a batch.
 
 A disk or store failure stops the member immediately, without a retry, because the contents of the
 disk are unknown after a failed write.
@@ -55,7 +56,7 @@ def _set_result(outcome: asyncio.Future[Any], result: object) -> None:
 
 
 class LoopDelegate(Protocol):
-    """The operations that the loop delegates."""
+    """The operations that the loop needs from the rest of the member, such as sending messages."""
 
     def send(self, peer_id: int, messages: list[Message]) -> None:
         """Sends messages to a peer. They may be dropped, because Raft retransmits."""
@@ -166,7 +167,10 @@ class MemberLoop:
             self._timers["watch"] = self._loop.call_at(due, self._watch, due)
 
     def _schedule(self) -> None:
-        """Like `wake`, but without stall detection, for frequent and short work."""
+        """Like `wake`, but does not start the timer that detects stalls of the event loop.
+
+        Frequent and short work, such as ticks, uses this to avoid the cost of the timer.
+        """
         if not self._scheduled and self._running:
             self._scheduled = True
             self._loop.call_soon(self._scheduled_turn)
@@ -184,12 +188,10 @@ class MemberLoop:
             self._schedule()
 
     def wrote(self) -> None:
-        """Signals that a write has arrived or made progress.
+        """Schedules a turn because a write has arrived or made progress.
 
-        While writes arrive one at a time, this runs a turn immediately, because there is nothing to
-        batch.
-
-        That makes one client's puts about 1.06 times as fast on a two-core host.
+        While writes arrive one at a time, there is nothing to batch. The turn then runs
+        immediately, which saves the client the wait for the end of the loop iteration.
         """
         alone = self._wrote_entries <= 1 and len(self.core.proposals) <= 1
         if alone and not (self._scheduled or self._turning or self._writing):
@@ -198,7 +200,10 @@ class MemberLoop:
             self.wake()
 
     async def linearize(self) -> None:
-        """Waits for `MemberCore.confirm`. Retries after leader changes, as `ElectionRetry` does."""
+        """Waits until this member has applied every entry that was committed before the call.
+
+        If the leader changes meanwhile, it tries again until the request timeout has passed.
+        """
         deadline = 0.0
         while True:
             outcome: asyncio.Future[EtcdError | None] = self._loop.create_future()
@@ -242,7 +247,10 @@ class MemberLoop:
             self.wake()
 
     def _work(self) -> bool:
-        """Runs one turn. Returns whether more work is ready."""
+        """Runs Raft, then one time slice each of applying, reading, watching and compacting.
+
+        Returns whether more work is ready, in which case the caller schedules another turn.
+        """
         core = self.core
         work = core.turn(self._send)
         if work.persist is not None or work.snapshot_targets or work.fetches:
@@ -302,6 +310,7 @@ class MemberLoop:
             self._deferred.send(peer_id, messages)
 
     def _perform(self, work: Work) -> None:
+        """Starts the I/O that a turn has requested. None of it blocks the event loop."""
         if work.persist is not None:
             if work.batch is None:
                 self._delegate.begin_install(work.persist)
@@ -313,6 +322,7 @@ class MemberLoop:
             self._delegate.fetch(fetch)
 
     def _write(self, persist: Persist, batch: WalBatch) -> None:
+        """Hands a batch to the WAL thread, and arranges for Raft to learn when it is on disk."""
         wal = self.wal
         sync = self._fsync
         recorder = self.core.recorder
@@ -344,15 +354,20 @@ class MemberLoop:
 
         self._wrote_entries = len(persist.entries)
         if segment_bytes := wal.new_segment_bytes(batch):
-            # Applies go on meanwhile, because only applied entries can be released.
+            # The batch needs a new segment, and may have to wait for disk space. Entries are still
+            # applied meanwhile, because old segments can be deleted only once their entries are
+            # applied.
             self._delegate.reserve_segment(segment_bytes, submit)
         else:
             self._writing = True
             self.disk.submit(write, report)
 
     def _written(self, persist: Persist) -> None:
-        """Completes a WAL write. Bypasses `wake`, so that its responses do not wait for other
-        work."""
+        """Reports a completed WAL write to the core.
+
+        The next turn runs directly instead of through `wake`, so that the clients that wait for
+        this write do not also wait for other callbacks of the event loop.
+        """
         core = self.core
         core.persisted(persist)
         if not self._running:
@@ -412,11 +427,11 @@ class MemberLoop:
     # ---- time ------------------------------------------------------------------------------
 
     def _tick(self) -> None:
-        """Ticks once per interval. After a stall, replays at most half an election timeout of
-        ticks.
+        """Ticks the core, and schedules the next tick.
 
-        Missed ticks are replayed one per loop iteration, so that messages received during the stall
-        are processed before an election timeout can fire.
+        If the event loop was blocked, the missed ticks are made up, to a maximum of half an
+        election timeout. They run one per loop iteration, so that the messages that arrived during
+        the stall are processed before an election timeout can fire.
         """
         if not self._running:
             return

@@ -1,7 +1,8 @@
-"""`Member`, the interface of a running member to the API front ends.
+"""`Member`, the interface through which the API front ends use a running member.
 
-It starts and stops the member and replicates commands. Every other request goes to one of its
-parts. All methods must be called on the event loop that ran `start`.
+`Member` itself starts and stops the member, and writes commands to the log. For everything else,
+front ends call one of its parts, such as `kv` or `leases`. All methods must be called on the event
+loop that ran `start`.
 """
 
 from __future__ import annotations
@@ -57,9 +58,9 @@ class Member:
     """A cluster member. It can be started only once, and `start` creates its parts:
 
         kv           reads, batches, watches and subscriptions
-        work         the clients' work in flight, which they share fairly
+        work         the queues that give each client a fair share of the member
         accounts     the requests and watches of each user, and their quotas
-        admission    the reservations of expensive writes
+        admission    measures expensive writes, and delays or rejects them
         leases       lease IDs, keep-alives and TTLs
         renewals     renewals that need a permission check, or wait on this member
         cluster      the members, changes to them, and handlers of peer RPCs
@@ -206,7 +207,10 @@ class Member:
         return await self.maintenance.join_checker.join_status(requester_id)
 
     def attach_overlay(self, overlay: Overlay) -> None:
-        """Subscribes `overlay`, the registry, to this member's events."""
+        """Subscribes an overlay to this member's events, such as leadership changes and renewals.
+
+        The overlay is the service registry. It is a layer above the store, which cannot import it.
+        """
         core = self._runtime.core
         core.observers.attach(overlay)
         if core.is_leader:
@@ -272,13 +276,15 @@ class Member:
         estimate: Estimate | None = None,
         peer: str = "",
     ) -> None:
-        """Replicates a command, and passes its Result or error to `done`.
+        """Replicates a command, and passes its result or error to `done`.
 
-        `principal` is the requesting principal. None means an anonymous client, which has almost no
-        permissions once authentication is enabled. With a `term`, the command becomes an entry of
-        that term or fails with PROPOSAL_DROPPED. A caller that has decoded the command can
-        pass an `estimate` of its cost; otherwise, `admission` determines it. `peer` is the address
-        of the client's connection, which identifies it in `work` if it has no principal.
+        `principal` identifies the client. None means an anonymous client, which has almost no
+        permissions once authentication is enabled. `peer` is the address of the client's
+        connection. It tells anonymous clients apart, so that each gets a fair share of the member.
+
+        If `term` is nonzero, the command either becomes an entry of that term or fails with
+        PROPOSAL_DROPPED. A caller that has already decoded the command can pass an `estimate` of
+        its cost, which saves `admission` from decoding it again.
         """
         runtime = self._runtime
         if runtime.disk_monitor.write_error is not None:

@@ -59,7 +59,11 @@ class Observers:
     # ---- notifying -------------------------------------------------------------------------
 
     def changed(self, changes: Sequence[Change] | None) -> None:
-        """Reports the changes of a batch."""
+        """Passes the changes of an applied batch to every subscriber.
+
+        None means that the changes are not listed, because there were too many or a snapshot has
+        replaced the state.
+        """
         for callback in self._subscribers:
             callback(changes)
 

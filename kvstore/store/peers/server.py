@@ -268,6 +268,7 @@ class InboundConnection(_AcceptedConnection):
             self._reception.on_data()
 
     def received(self, kind: int, fields: Sequence[Any]) -> None:
+        """Handles one frame: the handshake, snapshot data, Raft messages, an RPC or a ping."""
         if self.hello is None:
             self._handshake(kind, fields)
         elif self._reception is not None:

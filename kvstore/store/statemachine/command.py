@@ -1,8 +1,13 @@
-"""The encoding of log entries: a one-byte kind, an eight-byte request ID and the payload.
+"""The format of commands, which are the data of the Raft log's entries.
 
-The payload is the client's protobuf request as received, so it is not re-encoded before `apply`.
-Nondeterministic values, such as lease IDs and timestamps, are chosen by the proposer and included
-in the payload.
+A command is a one-byte kind, an eight-byte request ID and a payload. The kind selects the handler
+that applies it (see `handlers`). The member that proposed the command uses the request ID to find
+the client that waits for the result.
+
+For etcd's requests, the payload is the client's protobuf message as it was received, so nothing is
+encoded twice. Every member must apply a command in the same way. The proposer therefore chooses any
+value that could differ between members, such as a lease ID or a timestamp, and includes it in the
+payload.
 """
 
 from __future__ import annotations
@@ -20,9 +25,11 @@ from raft.types import new_tuple
 
 
 class CommandKind(IntEnum):
-    """The kinds of commands. The values are persisted and never reused.
+    """The kinds of commands. The values are stored in logs, so they are never changed or reused.
 
-    20 to 39 are reserved for authentication, and 40 to 59 for the registry.
+    20 to 39 are reserved for authentication, and 40 to 59 for the registry. A kind that "requires a
+    feature" may be proposed only after the cluster has enabled that feature, because an older
+    member could not apply it.
     """
 
     PUT = 1
@@ -33,50 +40,59 @@ class CommandKind(IntEnum):
     """A LeaseGrantRequest whose ID is already set."""
     LEASE_REVOKE = 6
     LEASE_EXPIRE = 7
-    """See `expiry_payload`."""
+    """Revokes the leases that the leader has found expired. See `expiry_payload`."""
     ALARM = 8
     MEMBER_ATTRIBUTES = 9
-    """See `member_attributes_payload`."""
+    """Publishes a member's name and client URLs. See `member_attributes_payload`."""
     CLUSTER_VERSION = 10
     """The version as a string, such as "3.6.0"."""
     LEASE_CHECKPOINT = 11
-    """A LeaseCheckpointRequest. No version proposes it, because it names no term."""
+    """A LeaseCheckpointRequest. No version proposes it, because it cannot be restricted to one
+    leader's term. See LEADER_CHECKPOINTS."""
     FEATURES = 12
-    """See `kvstore.store.statemachine.features`. Later kinds are used only after a feature confirms
-    that all members support them."""
+    """Enables features that all members support. See `kvstore.store.statemachine.features`."""
     LEADER_CHECKPOINTS = 13
-    """See `leases.checkpoints_payload`. Requires the feature `LEASE_CHECKPOINTS`."""
+    """Stores the remaining time of leases (see `leases.checkpoints_payload`). Requires the feature
+    `LEASE_CHECKPOINTS`."""
     RAISE_REVISION = 14
-    """The new revision, as eight bytes. Requires the feature `RAISE_REVISION`."""
+    """Skips ahead to the revision in the payload, which has eight bytes. Requires the feature
+    `RAISE_REVISION`."""
     JOIN_INCARNATION = 15
-    """See `incarnation.join_payload`. Requires the feature `INCARNATIONS`."""
+    """Records a member's first start after a restore from a backup (see
+    `incarnation.join_payload`). Requires the feature `INCARNATIONS`."""
     ALLOW_SESSIONS = 16
-    """Ends the delay of sessions after a restore. Requires the feature `INCARNATIONS`."""
+    """Ends the period after a restore during which new leases and sessions must wait. Requires the
+    feature `INCARNATIONS`."""
     METERED = 17
     """Another command together with a limit on its cost (see `cost.metered_payload`). Requires the
     feature `METERED_WRITES`."""
     AS_USER = 20
-    """Another command together with its principal (see `encode_as`)."""
+    """Another command together with its principal, the identity of the client. See `encode_as`."""
     AUTH_CHANGE = 21
     """A change to users, roles or tokens (see `kvstore.store.statemachine.auth.changes`)."""
     LOGIN = 22
-    """See `login_payload`."""
+    """Records a login with a password, so that every member accepts the token. See
+    `login_payload`."""
     QUOTAS = 23
-    """See `kvstore.store.statemachine.quotas.commands`. Requires the feature `TEAMS`."""
+    """Changes quotas (see `kvstore.store.statemachine.quotas.commands`). Requires the feature
+    `TEAMS`."""
     TOKEN_LOGIN = 24
     """A `login_payload` with the fingerprint of a long-lived token in place of the auth revision.
     Requires the feature `SESSIONS`."""
     BATCH = 40
-    """See `batch_payload`."""
+    """Independent changes to single keys, which is how the registry writes. See `batch_payload`."""
     RESERVE_BATCH = 41
-    """A BATCH that neither the NOSPACE alarm nor a quota rejects. Requires the feature
-    `HEALTH_RESERVE`."""
+    """A BATCH of health changes, which must succeed even in a full store. Neither the NOSPACE alarm
+    nor a quota rejects it. Requires the feature `HEALTH_RESERVE`."""
     TRIM_JOURNAL = 42
-    """The key of the last journal record to delete. Requires the feature `SPACE_MANAGEMENT`."""
+    """Deletes old records of the journal, which holds the service history. The payload is the key
+    of the last record to delete. Requires the feature `SPACE_MANAGEMENT`."""
     SET_CLOCK = 43
-    """The new log time in milliseconds, as eight bytes. Requires the feature `CLOCK_CORRECTION`."""
+    """Sets log time, the replicated clock that dates the journal. The payload is the time in
+    milliseconds, as eight bytes. Requires the feature `CLOCK_CORRECTION`."""
     ZNODES = 60
-    """See `kvstore.store.statemachine.znodes.payloads`. Requires the feature `ZOOKEEPER`."""
+    """A write of the ZooKeeper API (see `kvstore.store.statemachine.znodes.payloads`). Requires the
+    feature `ZOOKEEPER`."""
 
 
 class BatchAction(IntEnum):
@@ -107,7 +123,7 @@ class BatchFailure(IntEnum):
     NO_SPACE = 5
     """The database is full. Deletions are still allowed."""
     VOID = 6
-    """The whole batch was prepared in another term."""
+    """The batch was restricted to one term, but became an entry of another. No item was applied."""
     DENIED = 7
     """The caller has no write permission for the key."""
     OVER_QUOTA = 8
@@ -145,7 +161,7 @@ class BatchOutcome(NamedTuple):
     """The batch's revision if the item was applied. Otherwise the key's mod revision, or 0 if it is
     absent."""
     message: str = ""
-    """The message of the error, for OVER_QUOTA, or its detail, for DENIED."""
+    """For OVER_QUOTA, the error message. For DENIED, the detail that explains the denial."""
 
     def space_error(self) -> EtcdError | None:
         """Returns the error if the store or a quota had no room for the item, or None."""
@@ -198,7 +214,7 @@ def decode(data: bytes) -> tuple[int, int, bytes]:
 
 
 def kind_of(data: bytes) -> bytes:
-    """Returns the byte with the kind of an entry's command. AS_USER has it after its header."""
+    """Returns a command's kind as one byte. For AS_USER, returns the kind of the command inside."""
     kind = data[:1]
     return data[_HEAD_BYTES : _HEAD_BYTES + 1] if kind == _AS_USER else kind
 
@@ -247,8 +263,11 @@ def batch_payload(
     """Encodes a BATCH payload: independent changes that share one revision.
 
     `time_ms` is the proposer's wall clock in Unix time. If `if_term` is nonzero, the batch takes
-    effect only if its entry has that term. With `final_ttls`, the TTLs are final. Without it, as in
-    logs from early versions, each member applies its own minimum TTL.
+    effect only if its entry has that term.
+
+    `final_ttls` means that the proposer has already raised the TTLs to its minimum, so members use
+    them unchanged. Entries from early versions lack the flag, and each member then applies its own
+    minimum TTL.
     """
     packed: bytes = _pack([time_ms, if_term, items])
     return _FINAL_TTLS + packed[1:] if final_ttls else packed
@@ -260,8 +279,8 @@ def has_final_ttls(payload: bytes) -> bool:
 
 
 _FINAL_TTLS: Final = b"\xdc\x00\x03"
-"""A non-minimal msgpack header for a three-element array. It decodes like the one-byte form, so
-older versions ignore the flag."""
+"""The prefix that marks a BATCH payload with final TTLs. It is a longer spelling of msgpack's
+header for an array of three elements, so older versions decode it without noticing the flag."""
 
 
 def read_batch(payload: bytes) -> tuple[int, int, list[BatchItem]]:

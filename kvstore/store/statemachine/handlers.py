@@ -1,7 +1,13 @@
-"""One handler per kind of command, from the encoded request to the response body.
+"""The functions that apply commands to the state machine, one for each kind of command.
 
-A handler may raise EtcdError only before its first write. A short handler returns the body, and a
-long one returns a job that produces it.
+A handler receives the pending state of the current batch and the command's payload. It changes the
+state and returns the encoded response without its header. A handler that can take long returns a
+*job* instead: a generator that yields between time slices and finally returns the response.
+
+Every member runs the same handler on the same state, so a handler must be deterministic. It rejects
+a request by raising EtcdError, and may do so only before its first write, because nothing undoes
+the writes of a single command. `pending.permissions` holds the client's permissions, or None if the
+command needs no permission check.
 """
 
 from __future__ import annotations
@@ -51,6 +57,7 @@ type Handler = Callable[[PendingState, bytes], "bytes | Job[bytes]"]
 
 
 def _put(pending: PendingState, payload: bytes) -> bytes:
+    """Applies a put. A simple one that needs no permission or quota check skips protobuf."""
     is_unrestricted = pending.permissions is None and not pending.state.quotas.limits_keys
     put = simple_put(payload) if is_unrestricted else None
     if put is None:
@@ -63,6 +70,7 @@ def _put(pending: PendingState, payload: bytes) -> bytes:
 
 
 def _general_put(pending: PendingState, payload: bytes) -> bytes:
+    """Applies a put with any options, after checking permissions and quotas."""
     request = PutRequest.FromString(payload)
     if pending.permissions is not None:
         checks.check_put(pending.permissions, pending.state.auth, pending.txn, request)
@@ -107,6 +115,7 @@ def _checked_txn(
 
 
 def _metered(pending: PendingState, payload: bytes) -> Job[bytes]:
+    """Measures the command inside, and applies it only if its cost is within the allowance."""
     allowance, kind, command = cost.read_metered(payload)
     rejection = alarms.alarm_error(pending.state.alarms, kind)
     if rejection is not None:
@@ -122,6 +131,7 @@ def _metered(pending: PendingState, payload: bytes) -> Job[bytes]:
 
 
 def _compact(pending: PendingState, payload: bytes) -> bytes:
+    """Records the compact revision. The old revisions are deleted later, in the background."""
     if pending.permissions is not None:
         pending.permissions.require_admin()
     revision = CompactionRequest.FromString(payload).revision
@@ -142,7 +152,8 @@ def _raise_revision(pending: PendingState, payload: bytes) -> bytes:
     if len(payload) != 8 or revision > 2**62:
         raise DecodeError(f"invalid revision {payload[:16].hex()} (hex)")
     if revision > pending.revision:
-        # Watchers, caches and etcd's backup format all take the revision from the last change.
+        # Write a key at the new revision, because watchers, caches and etcd's backup format all
+        # take the revision from the last change.
         key = b"%s%019d" % (REVISION_GAPS_PREFIX, revision)
         skipped = revision - 1 - pending.revision
         pending.revision += skipped
@@ -151,6 +162,8 @@ def _raise_revision(pending: PendingState, payload: bytes) -> bytes:
 
 
 def _join_incarnation(pending: PendingState, payload: bytes) -> bytes:
+    """Records a restored member's data directory. The first such entry also sets the identity and
+    the first revision of the restored cluster (see `incarnation`)."""
     member_id, directory_id, time_us = read_join(payload)
     incarnation = pending.state.incarnation
     if not incarnation.id:
@@ -191,8 +204,10 @@ def _lease_revoke(pending: PendingState, payload: bytes) -> Job[bytes]:
 
 
 def _lease_expire(pending: PendingState, payload: bytes) -> Job[bytes]:
+    """Revokes the leases that a leader has found expired."""
     term, numbers, time_ms = read_expiry(payload)
-    # Deadlines are tracked by one term's leader and are meaningless in another term.
+    # The deadlines were those of the leader of `term`. If a later leader has appended this entry,
+    # it may have renewed the leases since, so the entry must have no effect.
     if term == pending.term:
         pending.journal.cause = ChangeCause.LEASE_EXPIRED
         _advance_clock(pending, time_ms)
@@ -258,7 +273,11 @@ def _trim_journal(pending: PendingState, payload: bytes) -> bytes:
 
 
 def _advance_clock(pending: PendingState, time_ms: int) -> None:
-    """Advances log time to the clock of a command's proposer, unless that may be wrong."""
+    """Advances log time to the clock of a command's proposer.
+
+    Once clock correction is enabled, a large jump is ignored, because that clock may be wrong. Only
+    SET_CLOCK can then move log time that far.
+    """
     is_jump = time_ms > pending.journal.clock_ms + JOURNAL_STEP_MAX_MS
     is_ignored = is_jump and features.CLOCK_CORRECTION in pending.state.features
     pending.journal.advance(0 if is_ignored else time_ms)

@@ -86,8 +86,7 @@ class StateMachine:
         self._versions: dict[bytes, Version] = {}
         """A cache of the latest versions of recently written or compared keys, even absent ones.
 
-        Without it, `etcd-update` takes 1.1 times the CPU time on a two-core host, `zookeeper-set`
-        1.5 times, and `etcd-put` about the same.
+        It saves a search of the store when a transaction compares a key and then writes it.
         """
 
         self.lost_locks: list[LostLock] = []
@@ -398,7 +397,10 @@ class StateMachine:
         self._stored = self._state
 
     def prepare_commit(self, pending: PendingState) -> bool:
-        """Writes the new state for a batch. Returns False if there is nothing to commit now."""
+        """Writes the revision, the applied index and the other metadata into a batch's transaction.
+
+        Returns False if the transaction must not be committed now, because it is held or empty.
+        """
         if pending.usage_overlay:
             pending.save_usage()
         if pending.applied[0] == self._state.applied_index or pending.txn is self._held:

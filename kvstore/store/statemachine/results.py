@@ -32,7 +32,7 @@ class ApplyResult(NamedTuple):
 
 
 class Change(NamedTuple):
-    """An event at position (revision, sub) in the history."""
+    """One key's put or deletion. `sub` is its position among the changes of its revision."""
 
     revision: int
     sub: int

@@ -153,7 +153,7 @@ def _field_span(data: bytes, at: int, end: int, tag: int) -> tuple[int, int]:
     """Returns the offsets of the body of the field at `at`, or `at` twice if it has another tag."""
     if at >= end or data[at] != tag:
         return at, at
-    # Inline, because scans call this for every key, and with `read_varint` it takes 70% longer.
+    # `read_varint` is inlined here, because scans call this function for every key.
     size, at, shift = data[at + 1] & 0x7F, at + 2, 7
     while data[at - 1] > 0x7F:
         size |= (data[at] & 0x7F) << shift

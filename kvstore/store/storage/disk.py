@@ -59,7 +59,7 @@ class File(Protocol):
         """Requests that the next read come from the device instead of the cache. May do nothing."""
 
     def bypass_cache(self) -> None:
-        """Requests direct I/O, which halves the CPU time of large writes. May do nothing.
+        """Requests direct I/O, which saves CPU time on large writes. May do nothing.
 
         It ends at the first write that is not of whole blocks, from a `direct_io_buffer`.
         """
@@ -218,9 +218,9 @@ class OsFile:
 class ThrottledFile(OsFile):
     """A file that is accessed in small chunks, sleeping after each for as long as it took.
 
-    Where supported, I/O bypasses the page cache (O_DIRECT). That halves the CPU time and ensures
-    that reads come from the device. It requires whole blocks and page-aligned memory; other writes
-    go through the cache and are synced immediately.
+    Where supported, I/O bypasses the page cache (O_DIRECT). That saves CPU time and ensures that
+    reads come from the device. It requires whole blocks and page-aligned memory; other writes go
+    through the cache and are synced immediately.
     """
 
     __slots__ = ("_blocks", "_canceled")

@@ -69,7 +69,8 @@ READERS_MAX: Final = 1024
 """The maximum number of concurrent read transactions."""
 
 SPARE_TXNS: Final = 16
-"""The number of finished read transactions cached for reuse, which makes a new one cost 0.2 µs."""
+"""The number of finished read transactions that are kept, because reusing one is cheaper than
+beginning a new one."""
 
 COPY_CHUNK_BYTES: Final = SNAPSHOT_CHUNK_BYTES
 """The chunk size for streaming a copy of the store."""

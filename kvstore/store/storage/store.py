@@ -162,12 +162,12 @@ class Store(Protocol):
         """The storage engine."""
 
     def read(self) -> ReadTxn:
-        """Returns a view of the last committed state. Takes one or two microseconds."""
+        """Returns a view of the last committed state. This is cheap enough to do for every read."""
 
     def write(self, *, long: bool = False) -> WriteTxn:
         """Begins the write transaction. Asserts that none is open.
 
-        A `long` transaction takes 0.1 ms longer to begin and can be committed in the background.
+        A `long` transaction is slower to begin, but can be committed in the background.
         """
 
     def size_bytes(self) -> int:
@@ -178,7 +178,7 @@ class Store(Protocol):
 
     def check_written(self) -> None:
         """Raises StoreCorruptError if write-back of an unsynced page has failed, or if any thread
-        has found a corrupt page. The check takes microseconds."""
+        has found a corrupt page. The check is cheap."""
 
     def verify_pages(self, unread: Sequence[str] = ()) -> None:
         """Raises StoreCorruptError unless the file is as the last commit left it.

@@ -8,15 +8,16 @@ revision boundary, so the events of a revision stay together. If a revision has 
 chunks of a few hundred. A watcher that reaches the last published revision becomes live again, and
 the others wait for another round.
 
-A watcher is *deferred* if it was live, and is here only because the member had too much to deliver
-in one slice. Its client is not slow, so a compaction must not cancel it. The sweep waits for it
-(`needs_history`), and its rounds read the compacted history. It loses that status after
-DEFERRED_ROUNDS_MAX rounds, or if its stream is full after half of them. Until then it waits for the
-transport, because the replay itself can fill the stream.
+A watcher is *deferred* if it was live, and fell behind only because the member had too much to
+deliver in one slice. Its client is not slow, so a compaction must not cancel it. The member
+therefore puts off deleting compacted revisions (`needs_history`), and the watcher's rounds still
+read them. A watcher stops being deferred after DEFERRED_ROUNDS_MAX rounds, or after half as many if
+its stream is full. A full stream is tolerated at first, because the replay itself can fill it.
 
-No round starts while the member's account is full of events or responses. One that finds more than
-half of the largest result, which it must copy once, is repeated for its first watcher and those
-with the same events. If they alone need that much, they are canceled.
+No round starts while the member's memory for events or for responses is used up. A round must copy
+its events once, so it may collect only half of the largest allowed result. If it finds more, it is
+repeated for only its first watcher and the watchers with the same events. If even their events are
+too large, those watchers are canceled.
 
 A watcher is modified only when its response is queued. A round can therefore be abandoned at any
 point, as happens when a snapshot replaces the store, without leaving inconsistent state.
@@ -152,7 +153,8 @@ class CatchUp:
         return len(self._waiting)
 
     def admit(self, watcher: Watcher, is_deferred: bool) -> None:
-        """Enqueues a watcher. Its `next_revision` must be exact."""
+        """Queues a watcher for replay. Its `next_revision` must be the first that it has not
+        received."""
         watcher.state = WatcherState.BEHIND
         self._waiting[watcher] = limits.DEFERRED_ROUNDS_MAX if is_deferred else 0
 
@@ -246,11 +248,13 @@ class CatchUp:
         return self._waiting[watcher] > limits.DEFERRED_ROUNDS_MAX // 2 and watcher.stream.full
 
     def _lead(self, batch: list[Watcher]) -> Watcher:
-        """Picks the watcher whose next revision starts the round. Watchers further behind skip it.
+        """Picks the watcher at whose next revision the round starts.
 
-        Rounds alternate between the longest-waiting watcher and the one furthest behind. The former
-        keeps a slightly lagging watcher from waiting for another's long replay. The latter lets the
-        slowest join the rest, so that history they all need is read only once.
+        Watchers that are further behind do not take part in the round. Rounds alternate between the
+        watcher that has waited longest and the one that is furthest behind. The first choice keeps
+        a slightly lagging watcher from waiting for another's long replay. The second lets the
+        slowest watcher catch up with the rest, so that the history that they all need is read only
+        once.
         """
         if self._rounds % 2:
             return batch[0]
@@ -306,7 +310,8 @@ class CatchUp:
                 matched += 1
                 revisions += new_match
                 new_match = False
-                # A client that can receive each revision on its own must be able to catch up.
+                # Leave this revision to the next round. Otherwise the response could be too large
+                # for a client that can receive each revision on its own.
                 if size_bytes > self._round_bytes_max and revisions > 1:
                     return revision - 1
                 if size_bytes + copied_bytes > self._held_bytes_max:
@@ -350,7 +355,9 @@ class CatchUp:
                 self._queue(watcher, response, reached)
                 if (steps := steps + 1) % limits.SLICE_STEPS == 0:
                     yield
-            del response, message  # Once it has been sent, the account no longer covers it.
+            # Drop these references, because a response that has been sent no longer counts toward
+            # the memory limit.
+            del response, message
 
     def _response(
         self, watcher: Watcher, found: _RangeEvents, previous: PreviousValues

@@ -97,8 +97,10 @@ class WatchHub:
         return max(self.revision, self._history.revision)
 
     def open(self, wake: Callable[[], None], client: str = "") -> WatchStream:
-        """Opens a stream for the address of a client, or for the member itself. `wake` is called
-        when its queue goes from empty to non-empty."""
+        """Opens a watch stream. `wake` is called when its queue goes from empty to non-empty.
+
+        `client` is the client's address, or empty if the member itself is watching.
+        """
         stream = WatchStream(self, wake, client)
         self._streams[stream] = None
         return stream
@@ -331,6 +333,7 @@ class WatchHub:
         self.put_behind(live, is_deferred=True)
 
     def _go_live(self, watcher: Watcher) -> bool:
+        """Makes a watcher live and returns True, unless it still has history to replay."""
         # The watcher must reach `current`, not just the published revision. A replayed response may
         # already have `current` in its header, and a live response with an older revision would
         # make the header revision go backward.

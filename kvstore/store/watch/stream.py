@@ -239,7 +239,7 @@ class WatchStream:
             self._wake()
 
     def block(self, watcher: Watcher) -> None:
-        """Blocks a watcher until the queue has capacity."""
+        """Stops serving a watcher until the queue has space. It then replays what it has missed."""
         watcher.state = WatcherState.BLOCKED
         self._blocked[watcher] = None
 

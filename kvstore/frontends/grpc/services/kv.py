@@ -1,5 +1,8 @@
-"""The KV service. It passes encoded requests and responses to and from the member, without a task
-or response object per call."""
+"""etcd's KV service: Range, Put, DeleteRange, Txn and Compact.
+
+This is the busiest service, so it avoids work per call. It passes requests and responses to and
+from the member as encoded bytes, and responds from a callback instead of a task.
+"""
 
 from __future__ import annotations
 
@@ -147,12 +150,15 @@ class KVService:
         self._member.write(CommandKind.COMPACT, call.payload, done, call.principal)
 
     def _write(self, kind: CommandKind, call: Call, estimate: Estimate | None = None) -> None:
+        """Proposes the call's payload as a command, and responds when it has been applied."""
         validation.check_size(call.payload, self._max_request_bytes)
         done = reply_callback(call, self._member.header)
         self._member.write(kind, call.payload, done, call.principal, 0, estimate, call.peer)
         call.payload = b""  # the log entry now owns the bytes
 
     def range_stream(self, call: Call) -> AsyncIterator[bytes]:
-        """Streams a range in chunks, of which only the last has a header. Merged, they equal the
-        response of Range."""
+        """Streams a range in chunks, of which only the last has a header.
+
+        Merging the chunks gives the response that Range would return.
+        """
         return range_stream(self._member, call, self._max_request_bytes)

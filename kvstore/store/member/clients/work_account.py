@@ -108,7 +108,7 @@ class _Waiting:
 
 
 class Lane:
-    """One client's requests of one kind."""
+    """One client's queue for one kind of request, with the amount of work that it has in flight."""
 
     __slots__ = ("_account", "_client", "_in_flight_bytes", "_is_timed", "_memory", "_queue")
 
@@ -127,7 +127,10 @@ class Lane:
         return not (self._in_flight_bytes or self._queue)
 
     def try_start(self, turn: Turn) -> bool:
-        """Implements `Turn.try_start`."""
+        """Counts a request as in flight and returns True, or returns False if it must wait.
+
+        It must wait if earlier requests are waiting, or if the client has its share in flight.
+        """
         total_bytes = self._in_flight_bytes + turn.work_bytes
         if total_bytes > LIGHT_WORK_BYTES:
             self._account.mark_heavy(self._client)

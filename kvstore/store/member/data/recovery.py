@@ -89,7 +89,8 @@ class _NoStateError(DataDirUnusableError):
 
 def recover(files: MemberFiles, config: MemberConfig) -> tuple[Wal, RaftStartState, StateMachine]:
     """Opens and repairs the WAL and the store. Raises DataDirUnusableError or StorageError."""
-    # The data directory of a WAL in --wal-dir may be a wrong mount.
+    # With --wal-dir, an empty data directory may only mean that the wrong disk is mounted. Repair
+    # the log only if the directory has a state.
     may_repair = files.state_file() is not None
     if may_repair and not files.disk.exists(files.log_dir / WITNESS_NAME):
         _check_before_upgrade(files, config)

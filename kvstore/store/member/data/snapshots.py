@@ -2,9 +2,10 @@
 
 *Periodic* snapshots allow the WAL to be truncated. One is taken when the WAL has grown by max(64
 MiB, half the database) and by at least --snapshot-count entries, which keeps the cost of copying
-small relative to writing. Large entries need not reach that count: 1 GiB is enough. While
-disk space is short, `disk_space` has snapshots taken earlier, and fewer of them retained. A backup
-or a transfer, for which someone is waiting, postpones a periodic snapshot by up to a minute.
+small relative to writing. Once the WAL has grown by 1 GiB, the number of entries no longer matters.
+While disk space is short, `disk_space` has snapshots taken earlier, and fewer of them retained. A
+backup or a transfer, for which someone is waiting, postpones a periodic snapshot by up to
+SNAPSHOT_POSTPONEMENT_S.
 
 A *follower* that is sent a file (see `snapshot_sender`) gets the newest one and the entries after
 it. If there are many such entries, a new snapshot is taken for it without I/O throttling, because
@@ -193,12 +194,14 @@ class Snapshots:
         essential: bool = True,
         stop: Callable[[], bool] | None = None,
     ) -> SnapshotFile:
-        """Takes a snapshot, and releases the WAL up to the previous one.
+        """Takes a snapshot, and deletes the WAL segments that the previous snapshot covers.
 
-        `awaited` means that a follower is waiting for it. A snapshot that another call completes
-        meanwhile may be returned instead. With `alone`, it replaces all older snapshots and the
-        whole WAL up to it. `essential` applies to its disk space (see `DiskSpace.reserve`). Raises
-        CopyCanceledError once `stop`, by default `is_held`, is true.
+        Set `awaited` if a follower is waiting for the snapshot. The result may then be a recent
+        snapshot that another call has just completed. With `alone`, the new snapshot replaces all
+        older ones and the whole WAL up to its index. `essential` is passed to `DiskSpace.reserve`.
+
+        Raises CopyCanceledError as soon as `stop` returns True. The default for `stop` is
+        `is_held`.
         """
         async with self._create_lock:
             if awaited and self.latest is not None and self._is_recent(self.latest.index):

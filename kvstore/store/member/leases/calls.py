@@ -172,7 +172,8 @@ class LeaseCalls:
             if ttl_s := core.try_renew(lease_id):
                 done(ttl_s, None)
                 return
-            core.lessor.received((lease_id,), core.clock())  # A tick may precede the batch.
+            # Extend the lease now, because it could expire before the batch is processed.
+            core.lessor.received((lease_id,), core.clock())
         waiting = self._keep_alives.get((permitted, revives))
         if waiting is None:
             waiting = self._keep_alives[permitted, revives] = {}

@@ -3,7 +3,8 @@
 A checkpoint below the full TTL says that the lease had at most that long when the entry was
 proposed, and no renewal is acknowledged until another entry has cleared it (see `checkpointer`). A
 member applies the entry after it was proposed, so it may count from then on its own clock. A
-checkpoint of the full TTL says nothing, because the lease may be renewed without clearing it.
+checkpoint that equals the full TTL is not counted down, because the lease may be renewed without
+clearing it.
 
 Only *led time* counts: the time during which this member leads or follows a live leader. Clients
 cannot renew their leases at other times.

@@ -1,9 +1,11 @@
-"""Proposes the expiry of leases, at their deadlines and as fast as the cluster applies it.
+"""Proposes the expiry of leases when their deadlines pass.
 
-Expiry is paced by its work: a unit for each lease and each attached key, and more for long keys. At
-most LEASE_EXPIRY_WINDOW units are proposed but not applied yet, so other requests wait behind
-little more than that. A slow disk, a slow quorum or many watchers delay those entries, and with
-them the next ones. A lease is revoked atomically, so one with more keys exceeds the window.
+If many leases expire together, their entries must not delay other requests for long. The expirer
+therefore counts the work of an expiry: one unit for each lease and each attached key, and more for
+long keys. It keeps at most LEASE_EXPIRY_WINDOW units proposed but not yet applied. Expiry thus runs
+as fast as the cluster applies it, and slows down with a slow disk or many watchers.
+
+A lease is revoked atomically, so a single lease with more keys can exceed the window.
 """
 
 from __future__ import annotations

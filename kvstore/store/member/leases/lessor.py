@@ -51,10 +51,11 @@ def minimum_ttl_s(election_ticks: int, tick_ms: int) -> int:
 class Lessor:
     """The deadlines of all leases. Empty unless this member is the leader.
 
-    `now` is always the member's monotonic time. A lease outlives its deadline by the longest of
-    `stalls` since its last renewal. `exists` checks whether a lease is still in the state machine,
-    so a revocation needs no notification other than `revoked`. `is_renewable` is also false for a
-    lease that a restore has ended.
+    `now` is always the member's monotonic time. A deadline is postponed by the longest of the
+    leader's `stalls` since the lease's last renewal.
+
+    `exists` returns whether a lease is still in the state machine. `is_renewable` does the same,
+    but also returns False for a lease that a restore from a backup has ended.
     """
 
     def __init__(

@@ -10,11 +10,12 @@ A renewal restores the stored status of an instance that has missed its heartbea
 is about to replace that status sends an *extension* instead, which only postpones the deadlines.
 The request's write then brings the instance back with the new status.
 
-The permission check is always a linearizable read, even on the leader: a paused host whose clocks
-both stop would reuse an outdated confirmation. Such a leader can still acknowledge renewals that
-need no check for up to 100 ms, which extends no lease. The renewals that arrive before a round
-starts share one read, so each of them is checked against every permission change that was
-acknowledged before it arrived.
+The permission check is always a linearizable read, even on the leader. The leader's shortcut, a
+recent confirmation by a quorum, depends on its clocks. If its host is paused and both clocks stop,
+it can trust an outdated confirmation for up to 100 ms after it resumes. It may then acknowledge a
+renewal that needs no permission check, although the renewal extends no lease. The renewals that
+arrive before a round starts share one read, so each of them is checked against every permission
+change that was acknowledged before it arrived.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
-"""Schedules and executes reads of the local state on pinned views.
+"""Runs reads of the local state, in time slices and fairly among clients.
 
-A read is a generator over a view that yields between slices. Short reads do not yield. Reads that
-start together share a view.
+A read is a generator that yields between slices. It runs on a *view*, a read transaction of the
+store, which is *pinned* while it stays open across event loop iterations. Reads that start together
+share a view.
 
-A single-key read takes microseconds and a range can take seconds, so short reads never wait for
-long ones. Within each class, clients get time slices of SLICE_S in round-robin order, so that a
-client with a thousand large ranges does not block others. (A slice may cover several reads, because
-responses produced together for one connection are sent together, which is cheaper.) Reads of
+A read of a single key is *short*: it does not yield, and never waits for a long read, because a
+range can take seconds. Within each of the two classes, clients get time slices of SLICE_S in
+round-robin order, so that a client with a thousand large ranges does not block others. A slice may
+cover several reads, because responses that are produced together can be sent together. Reads of
 disconnected clients are skipped.
 """
 

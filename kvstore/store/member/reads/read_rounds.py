@@ -112,14 +112,12 @@ class ReadRounds:
         self._arrived.append(_WaitingRead(ready, now, applied))
 
     def count_turn(self, now: float) -> None:
-        """Counts down the delay between two rounds that would otherwise run back to back.
+        """Counts down the short delay between two rounds that would otherwise run back to back.
 
-        A round costs the cluster as much as several requests, and one that started at once would
-        miss the next requests of the clients that the previous one has served. A lone read is not
-        delayed, and long turns end the delay after SLICE_S.
-
-        Without the delay, `etcd-keepalive` with authentication takes 1.1 times the CPU time on a
-        two-core host.
+        A round costs the cluster as much as several requests. The delay lets the clients that the
+        previous round has just served send their next reads and join the new round. A lone read is
+        not delayed. The delay lasts ROUND_DELAY_TURNS turns, or ends after SLICE_S if turns are
+        slow.
         """
         if self.delay_turns:
             self.delay_turns = self.delay_turns - 1 if now < self._delay_ends else 0
@@ -163,9 +161,10 @@ class ReadRounds:
                     read.ready(None)
 
     def tick(self, now: float, *, has_leader: bool, is_leader: bool = False) -> None:
-        """Retries a lost round, and fails the reads that have timed out.
+        """Retries a round that has had no reply, and fails the reads that have timed out.
 
-        A leader's heartbeats repeat its round, and another attempt would delay the next one.
+        A leader does not retry. Its regular heartbeats already repeat the round, and a second
+        attempt would only delay the next round.
         """
         limit = now - self._timeout_s
         current = self._round

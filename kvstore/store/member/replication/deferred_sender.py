@@ -1,10 +1,10 @@
 """Under load, replicates to the fastest quorum immediately and batches messages to the rest.
 
-A write or read waits only for the leader and the fastest followers. For each other follower it
-costs a message, a wakeup and possibly an fsync, and for the leader a message in each direction.
-Messages to those followers are therefore delayed by `DEFERRED_SEND_DELAY_S`: appends are merged
-into one, and only the last ReadIndex heartbeat is sent. This is transparent to Raft, which
-tolerates delayed and lost messages. Commits and confirmations still require a majority.
+A write or read waits only for the leader and the fastest followers. Sending it to the other
+followers at once gains nothing, but costs each of them a wakeup and possibly an fsync, and the
+leader two messages. Messages to those followers are therefore delayed by `DEFERRED_SEND_DELAY_S`:
+appends are merged into one, and only the last ReadIndex heartbeat is sent. This is transparent to
+Raft, which tolerates delayed and lost messages. Commits and confirmations still require a majority.
 
 Rules:
 
@@ -14,8 +14,9 @@ Rules:
 3. Appends to a follower are sent in the order in which Raft produced them.
 
 During a burst of writes, the next append also tells a follower what is committed. A commit notice
-therefore waits `NOTICE_DELAY_S` for it, except under rule 2. If two in a row wait in vain, the
-writer may be waiting for that follower's watchers, so the following notices are sent at once.
+therefore waits `NOTICE_DELAY_S` for it, except under rule 2. If no append arrives for two notices
+in a row, the writing client may be waiting for a watch event from that follower, so the following
+notices are sent at once.
 """
 
 from __future__ import annotations

@@ -1,14 +1,19 @@
 """Reserves the cost of a write before it is proposed.
 
-A write first takes its turn in its client's lane (see `clients.work_account`). If it is cheap in
-any state, it is then proposed at once. Any other takes these steps:
+Once an entry is in the log, every member must apply it, whatever it costs. This is therefore the
+last point at which an expensive write can be delayed or rejected.
 
-1. It is measured in the local state, in time slices (see `surveyor`). One that exceeds a limit is
-   rejected.
-2. It reserves its work, its growth of the store and the memory of its result. Expensive writes
-   take turns, so the proposal queue stays short for all others.
-3. It is proposed with its reservation as the allowance. If its keys have outgrown that by the time
-   it is applied, it has no effect, and starts again.
+A write first waits until its client is within its fair share (see `clients.work_account`). A write
+that is cheap whatever the store contains, such as a put, is then proposed at once. Any other write
+takes these steps:
+
+1. The member measures it in the local state, in time slices (see `surveyor`), and rejects it if it
+   exceeds a limit.
+2. The write reserves its work, its growth of the store and the memory of its result. Expensive
+   writes wait for these reservations here, so the proposal queue stays short for all others.
+3. The write is proposed with its reservation, which becomes the entry's *allowance*. If the keys
+   have grown so much by the time it is applied that it would exceed the allowance, the entry has no
+   effect, and the write starts again at step 1.
 
 Until all members support METERED commands, the request is proposed without an allowance.
 """
@@ -147,7 +152,7 @@ class WriteAdmission:
         estimate: Estimate | None,
         peer: str,
     ) -> None:
-        """Implements `Member.write`."""
+        """Proposes a write once its client's share and its cost allow. See `Member.write`."""
         is_known = estimate is not None
         if estimate is None:
             estimate = self._surveyor.estimate(kind, payload)

@@ -196,7 +196,11 @@ class Proposals:
         return pending
 
     def enqueue(self, request_id: int, data: bytes) -> None:
-        """Queues an entry to be proposed. An urgent one goes first."""
+        """Queues an entry to be proposed.
+
+        An alarm goes to the head of the queue, and so does an entry that frees space in a full
+        store.
+        """
         self._queue.insert(0 if self._is_urgent(data) else len(self._queue), (request_id, data))
         self._queued_bytes += len(data)
 

@@ -1,7 +1,8 @@
 """Determines the cost of a write in the local state, and rejects one that exceeds a limit.
 
 The local state may be behind, and other writes may be applied first, so the result is a forecast.
-Where a wrong one could hurt, it comes with an allowance (see `kvstore.store.statemachine.cost`).
+If the real cost could be much higher, the entry carries a limit that every member enforces (see
+`kvstore.store.statemachine.cost`).
 """
 
 from __future__ import annotations
@@ -123,7 +124,7 @@ class WriteSurveyor:
     ) -> Measurement | None:
         """Measures a command. Raises EtcdError if it exceeds a limit or lacks permission.
 
-        A brief measurement takes about a time slice, and returns None if that is not enough.
+        With `is_brief`, it gives up after about one time slice and returns None.
         """
         if kind == CommandKind.LEASE_REVOKE:
             job = partial(_measure_revocation, payload)

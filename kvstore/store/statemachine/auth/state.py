@@ -293,8 +293,7 @@ class AuthState:
     def permissions_of(self, packed: bytes) -> UserPermissions | None:
         """Like `permissions`, for a principal serialized as in a log entry.
 
-        Without its cache, `etcd-get` with authentication takes 1.06 times the CPU time on a
-        two-core host.
+        The result is cached, because every authenticated request needs it.
         """
         if packed in self._by_principal:
             found = self._by_principal[packed]

@@ -10,9 +10,6 @@ one live key. The index changes only the cost of a scan, never its result.
 - A scan at an earlier revision also visits the keys that were deleted since, if those are few.
 
 The index includes the writes of the open batch, which are undone if that batch is abandoned.
-
-Without the index, finding a lock's owner among 10,000 deleted keys takes 7 times the CPU time on a
-two-core host.
 """
 
 from __future__ import annotations

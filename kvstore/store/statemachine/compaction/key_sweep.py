@@ -240,7 +240,7 @@ def _list_key(number: int) -> bytes:
 def _in_order(lists: list[bytes]) -> Iterator[list[bytes]]:
     """Merges the lists, yielding batches of `revisions` keys in order.
 
-    Sorting a chunk of every list together, up to a bound that all have reached, is twice as fast as
+    Sorting a chunk of every list together, up to a bound that all have reached, is faster than
     `heapq.merge`.
     """
     offsets = [0] * len(lists)

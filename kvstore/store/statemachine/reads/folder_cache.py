@@ -5,8 +5,6 @@ deleted one with each handover, so without this cache each handover would be slo
 Every committed change is applied to its folder, so the cache never becomes stale.
 
 A *framed* name follows its length as four bytes, so that ZooKeeper's response is one join.
-
-Without the cache, `zookeeper-children` takes 1.9 times the CPU time on a two-core host.
 """
 
 from __future__ import annotations

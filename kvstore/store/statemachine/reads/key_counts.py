@@ -8,9 +8,6 @@ segments, it also splits them there, so the next one scans nothing.
 Recent creations and deletions are also tracked individually. This gives correct counts for a view
 that is older than the last commit, and for a count that spans many slices while writes continue.
 For an even older revision, the whole range is scanned.
-
-Without the cached counts, `etcd-count` with 5,000 keys takes 2.6 times the CPU time on a two-core
-host.
 """
 
 from __future__ import annotations

@@ -1,17 +1,15 @@
 """An in-memory cache of current key ranges, stored in key order and encoded for responses.
 
-Reading a pair from the store costs two searches and two checksums, about twenty times as much as
-joining a cached one. A *block* holds all live keys between two positions in `keys`. Every committed
-change is also applied to its block, so blocks never become stale. `since` is the first revision for
-which a block is valid, and older reads go to the store.
+Reading a pair from the store costs two searches and two checksums, which is far more than copying a
+cached pair into a response. A *block* holds all live keys between two positions in `keys`. Every
+committed change is also applied to its block, so blocks never become stale. `since` is the first
+revision for which a block is valid, and older reads go to the store.
 
 Only pairs that were read are cached, up to RANGE_CACHE_BYTES. A block that is written often and not
 read is evicted, so writes incur overhead only while there are readers.
 
-Pairs without values have blocks of their own, up to RANGE_CACHE_KEYS_ONLY_BYTES. They are small
-whatever the size of the values, and a response is a join of them too.
-
-Without the cache, `etcd-prefix` takes 1.7 times the CPU time on a two-core host.
+Reads with `keys_only` use separate blocks without values, up to RANGE_CACHE_KEYS_ONLY_BYTES. Those
+blocks stay small whatever the size of the values.
 """
 
 from __future__ import annotations

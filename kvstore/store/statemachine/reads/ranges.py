@@ -106,8 +106,6 @@ class CountCache:
 
     It avoids recounting the rest of a range for every page. `live` holds the counts for the current
     state.
-
-    Without it, reading 5,000 keys in pages of 500 takes 1.16 times the CPU time on a two-core host.
     """
 
     __slots__ = ("fixed", "live")
@@ -166,6 +164,7 @@ class RangeReader(NamedTuple):
         return self.meter is None or self.meter.add(count)
 
     def _point(self, key: bytes, revision: int) -> RangeResult:
+        """Reads one key: finds its version in `keys`, and copies the pair from `revisions`."""
         ordered = ordered_key(key)
         found = self.txn.seek(KEYS, ordered + floor_of(revision), ordered + AFTER_ALL_STAMPS)
         if found is None or not found[1]:

@@ -407,8 +407,8 @@ def truncation_error(env: lmdb.Environment, path: Path) -> str:
 #
 # Linux caches a file in folios whose size matches the write that created them. LMDB writes up to
 # 256 KiB per call when the store grows, but single pages when puts modify it. On ext4 (since Linux
-# 6.16), writing one page iterates over every block in its folio. With a million keys, that cost 2
-# µs of a 17 µs put. The pages are therefore written in small groups before LMDB uses them.
+# 6.16), writing one page iterates over every block in its folio. In a large store, that slows down
+# every put. The pages are therefore written in small groups before LMDB uses them.
 
 _PREALLOCATED_PAGES: Final = 4
 """The pages per write. More need fewer system calls, but make larger folios."""

@@ -594,9 +594,9 @@ class LmdbWriteTxn(LmdbReadTxn):
 class LmdbLongTxn(LmdbWriteTxn):
     """A write transaction that is begun and ended on a dedicated thread.
 
-    Committing 200,000 dirty pages takes half a second and cannot be split, so it must not run on
-    the event loop. LMDB's writer lock is owned by a thread, so the committing thread must also
-    begin the transaction. In between, it is used like any other.
+    Committing a very large transaction is slow and cannot be split, so it must not run on the event
+    loop. LMDB's writer lock is owned by a thread, so the committing thread must also begin the
+    transaction. In between, it is used like any other.
     """
 
     __slots__ = ("_committer",)

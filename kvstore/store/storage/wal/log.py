@@ -256,8 +256,8 @@ class Wal:
         """Encodes a batch. Every batch must then be written, in the order of encoding.
 
         The entries replace any existing ones from their first index onward. The hard state is
-        encoded first, because an entry of a new term must never be on disk without that term. Does
-        no I/O, and takes about 0.2 µs per entry.
+        encoded first, because an entry of a new term must never be on disk without that term. This
+        method does no I/O, so it can run on the event loop.
         """
         chain = previous = self._chain
         records: list[bytes] = []

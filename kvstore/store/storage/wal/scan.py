@@ -131,12 +131,13 @@ def scan_log(
 ) -> Scan:
     """Reads and verifies a log, segment by segment. Raises WalMissingError or WalCorruptError.
 
-    `applied` is the last entry that the log is known to have contained. Up to `settled`, the caller
-    needs neither entries nor the indexes of membership changes.
+    `applied` is the last entry that the log is known to have contained, so a log that ends earlier
+    is corrupt. The caller needs nothing from the entries up to `settled`, so segments that contain
+    only those entries are skipped.
 
-    `settle` syncs the directory and the last segment, and reads that segment from the device. A
-    previous process may have been killed between a rename and its sync, or a failed sync may have
-    left data in the cache that never reached the device.
+    With `settle`, the scan syncs the directory and the last segment, and reads that segment from
+    the device. A previous process may have been killed between a rename and its sync, or a failed
+    sync may have left data in the cache that never reached the device.
 
     `earlier` is a scan of the same files that assumed all entries to be settled. It is reused
     unless it may have skipped a segment that the caller needs.
