@@ -427,10 +427,7 @@ class CacheEntry:
 
 
 class ResponseCache(BoundedCache[bytes, CacheEntry]):
-    """Responses keyed by question section. The caller checks whether an entry is still valid.
-
-    Without it, `dns-a` takes 8 times the CPU time on a two-core host.
-    """
+    """Responses keyed by question section. The caller checks whether an entry is still valid."""
 
     def __init__(self, names_max: int = CACHE_NAMES_MAX, bytes_max: int = CACHE_BYTES_MAX) -> None:
         super().__init__(names_max, bytes_max, _size)

@@ -3,9 +3,9 @@
 A *turn* is one call of `MemberCore.turn`, followed by a time slice of applying entries, running
 reads and serving watchers. It runs at the end of the loop iteration in which input arrived, so that
 all input of that iteration enters Raft together. (While writes arrive one at a time there is
-nothing to batch, and each triggers a turn immediately.) The write-ahead log (WAL) is written in a
-thread, so ticks, messages, reads and applies continue meanwhile. Only the next WAL write has to
-wait. The loop never sleeps to fill a batch.
+nothing to batch, and each triggers a turn immediately.) The WAL is written in a thread, so ticks,
+messages, reads and applies continue meanwhile. Only the next WAL write has to wait. The loop never
+sleeps to fill a batch.
 
 A disk or store failure stops the member immediately, without a retry, because the contents of the
 disk are unknown after a failed write.

@@ -135,10 +135,7 @@ def _decode(payload: bytes) -> _Request:
 
 @lru_cache(limits.KEEP_ALIVE_CACHE_ENTRIES)
 def _decode_cached(payload: bytes) -> _Request:
-    """Like `_decode`, for clients that open a new stream for each keep-alive.
-
-    Without the cache, `etcd-keepalive` takes 1.19 times the CPU time on a two-core host.
-    """
+    """Like `_decode`, but cached, for clients that open a new stream for each keep-alive."""
     return _decode(payload)
 
 
