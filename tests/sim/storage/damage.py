@@ -2,7 +2,7 @@
 
 Unlike `corruption`, this does not wait until other members have the victim's entries, so a victim
 often loses entries that it has acknowledged. It omits only what docs/internals/repair.md lists as
-undecidable or as needing an operator: zeros after the witness's position, and the loss of both the
+undetectable or as needing an operator: zeros after the witness's position, and the loss of both the
 log and its witness.
 """
 
