@@ -141,8 +141,8 @@ class Responder:
         Returns `Deferred` if a local service must be parsed first or, with `may_wait`, if a remote
         datacenter has not responded yet.
         """
-        # A repeated query is not parsed. Only valid questions are cached, so a match proves that
-        # the name ends at the first zero byte.
+        # Look the question up in the cache without parsing it, assuming that the name ends at the
+        # first zero byte. Only valid questions are cached, so a hit proves the assumption.
         end = max(message.find(0, 12) + 5, 12)
         question = message[12:end]
         encoded = self._cached(question.lower())
@@ -427,10 +427,7 @@ class CacheEntry:
 
 
 class ResponseCache(BoundedCache[bytes, CacheEntry]):
-    """Responses keyed by question section. The caller checks whether an entry is still valid.
-
-    Without it, `dns-a` takes 8 times the CPU time on a two-core host.
-    """
+    """Responses keyed by question section. The caller checks whether an entry is still valid."""
 
     def __init__(self, names_max: int = CACHE_NAMES_MAX, bytes_max: int = CACHE_BYTES_MAX) -> None:
         super().__init__(names_max, bytes_max, _size)
