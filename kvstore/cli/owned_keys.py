@@ -1,7 +1,7 @@
 """Collects the key prefixes that the core and the extensions own, to restore and mirror them.
 
 Every prefix needs a row, here or in an extension's `owned_keys`, and in
-docs/how-to/point-in-time-restore.md. Any other key belongs to the user, and is copied as it is.
+docs/reference/restored-keys.md. Any other key belongs to the user, and is copied as it is.
 Without the extensions, an unknown key under /kvstore/ may be one of theirs, so it is skipped.
 """
 

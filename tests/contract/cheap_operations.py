@@ -117,7 +117,7 @@ REASONS: Final = {
         *_of("consul", "PUT acl/role, PUT acl/role/, DELETE acl/role/"),
         *_of("consul", "PUT acl/token, PUT acl/token/, DELETE acl/token/"),
     ],
-    "It lists configuration. The response is charged once it is built, as limits.md says.": [
+    "It lists configuration. The response is charged once it is built.": [
         *_rpcs("Quotas", "ListQuotas"),
         *_rpcs("Auth", "UserGet UserList RoleGet RoleList"),
         *_rpcs("Tokens", "List"),

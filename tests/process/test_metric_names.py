@@ -17,7 +17,7 @@ pytestmark = pytest.mark.process
 
 def test_etcd_metrics_are_exported_or_documented(tmp_path: Path) -> None:
     known = (ROOT / "tests/data/etcd_metrics.txt").read_text().splitlines()[1:]
-    manual = (ROOT / "docs/how-to/monitoring.md").read_text()
+    manual = (ROOT / "docs/reference/metrics.md").read_text()
     explained = set(re.findall(r"^    ([a-z_]+)$", manual, re.MULTILINE))
     with make_cluster(tmp_path, extra=("--metrics=extensive",)) as cluster:
         with Client(cluster.endpoints) as client:

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.integration
 
 LEARNERS = 30
 MAX_LAG_S = 1.2 * (LEARNER_ROUND_INTERVAL_S + RELAY_POLL_INTERVAL_S)
-"""The maximum learner lag during writes, as documented in docs/how-to/cluster-membership.md."""
+"""The maximum learner lag during writes, as documented in docs/reference/membership.md."""
 
 
 def add_learner(sim: DirectedCluster) -> Process:

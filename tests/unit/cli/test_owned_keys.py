@@ -118,6 +118,6 @@ def test_no_row_hides_another() -> None:
 
 
 def test_every_row_is_documented() -> None:
-    page = (ROOT / "docs/how-to/point-in-time-restore.md").read_text()
+    page = (ROOT / "docs/reference/restored-keys.md").read_text()
     names = (each.decode().removeprefix("/kvstore/") for each in PREFIXES)
     assert [name for name in names if f"`{name}`" not in page] == []

@@ -40,7 +40,7 @@ including itself, report that they have none. It starts in the highest term that
 because a candidate may hold its lost vote. If every initial member once had entries, this can
 happen only after a majority of the disks was lost. One case cannot be detected: a member that lost
 its disk meets an initial member that never had entries, while all others are unreachable. The
-leader warns as long as such an initial member exists; see docs/how-to/disaster-recovery.md.
+leader warns as long as such an initial member exists; see docs/reference/membership.md.
 """
 
 from __future__ import annotations
