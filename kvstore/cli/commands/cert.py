@@ -17,10 +17,8 @@ from kvstore.cli.exits import CliError, bad_args
 from kvstore.cli.options import ClientCommand, ClientGroup
 from kvstore.model.times import milliseconds
 from kvstore.security.pki_directory import (
+    CLIENT,
     CLIENTS_AUTHORITY,
-    MEMBER,
-    MEMBERS_AUTHORITY,
-    SERVER,
     CertificateAction,
     PkiDirectory,
     hosts_of,
@@ -58,7 +56,10 @@ def cert() -> None:
 
 
 @cert.command(
-    examples=("kvstore cert init", "kvstore cert init certs --host=n1.example --host=10.0.0.1")
+    examples=(
+        "kvstore cert init",
+        "kvstore cert init certs --host=10.0.0.1 --host=10.0.0.2 --host=10.0.0.3",
+    )
 )
 @_directory
 @click.option(
@@ -73,21 +74,28 @@ def cert() -> None:
 def init(session: Session, /, directory: Path, hosts: tuple[str, ...], renew: bool) -> None:
     """Create the CAs and the server, peer and client certificates.
 
+    Prints the command that starts a member on each host. If you list both addresses and names,
+    each address is a member, and the names are only added to the certificates.
+
     Running it again adds new hosts and renews certificates that expire within 30 days. The CAs and
     all other certificates are left unchanged.
     """
+    from kvstore.security.hosts import LOOPBACK, local_hosts
+
     pki = PkiDirectory(directory)
     with _file_errors():
-        all_hosts = _hosts(
-            pki, hosts, interactive=sys.stdin.isatty() and session.output_format == "simple"
-        )
-        actions = pki.prepare(all_hosts, renew=renew)
+        existing = pki.hosts()
+        if not (hosts or existing) and sys.stdin.isatty() and session.output_format == "simple":
+            hosts = _prompt_for_hosts(local_hosts())
+        listed = _normalize(hosts)
+        wanted = (*LOOPBACK, *listed) if listed else existing or local_hosts()
+        actions = pki.prepare(dict.fromkeys(wanted), renew=renew)
     _print_actions(session, actions)
     if session.output_format == "simple":
         if any(each.done == "renewed" for each in actions):
             click.echo("\nRunning servers load the new files automatically for new connections.")
-        _print_server_example(pki)
-        _print_client_example(pki, "client")
+        # Hosts that are added to others must not be told to start a cluster of their own.
+        _print_examples(pki, listed, is_new_cluster=set(existing) <= {*LOOPBACK, *listed})
 
 
 @cert.command(examples=("kvstore cert user alice", "kvstore cert user root certs"))
@@ -101,12 +109,18 @@ def user(session: Session, /, name: str, directory: Path, renew: bool) -> None:
     Members started with --client-cert-auth authenticate the certificate's holder as that user,
     without a password. DIR is the directory created by `cert init`.
     """
+    from kvstore.cli.tls_examples import client_example, member_hosts
+    from kvstore.security.hosts import local_hosts
+
     pki = PkiDirectory(directory)
     with _file_errors():
         action = pki.user(name, renew=renew)
+        hosts = pki.hosts()
     _print_actions(session, [action])
     if session.output_format == "simple":
-        _print_client_example(pki, action.path.stem)
+        # The default hosts are those of a single member, which listens only on localhost.
+        members = member_hosts(() if hosts == local_hosts() else hosts)
+        click.echo(f"\n{client_example(pki, action.path.stem, members)}")
 
 
 @cert.command(examples=("kvstore cert revoke certs/user-alice.pem",))
@@ -161,24 +175,20 @@ def _file_errors() -> Iterator[None]:
         raise CliError(str(error)) from None
 
 
-def _hosts(pki: PkiDirectory, requested: Sequence[str], *, interactive: bool) -> tuple[str, ...]:
-    """Returns the hosts to put in server certificates, always including the loopback names."""
-    from kvstore.security.certificates import normalize_host
-    from kvstore.security.hosts import LOOPBACK, local_hosts
+def _prompt_for_hosts(default: tuple[str, ...]) -> tuple[str, ...]:
+    """Returns the hosts that the user enters, or none if the user accepts the default."""
+    entered = click.prompt(
+        "Host names or IP addresses of the members", default=",".join(default), err=True
+    )
+    hosts = tuple(entered.replace(",", " ").split())
+    return () if hosts == default else hosts
 
-    existing = pki.hosts()
-    if not requested and existing:
-        return existing
-    if not requested:
-        derived = local_hosts()
-        if not interactive:
-            return derived
-        entered = click.prompt(
-            "Host names and IP addresses of the members", default=",".join(derived), err=True
-        )
-        requested = entered.replace(",", " ").split()
+
+def _normalize(hosts: Sequence[str]) -> list[str]:
+    from kvstore.security.certificates import normalize_host
+
     try:
-        return tuple(dict.fromkeys((*LOOPBACK, *map(normalize_host, requested))))
+        return [normalize_host(host) for host in hosts]
     except ValueError as error:
         raise bad_args(str(error)) from None
 
@@ -203,37 +213,15 @@ def _print_actions(session: Session, actions: Sequence[CertificateAction]) -> No
         )
 
 
-def _print_server_example(pki: PkiDirectory) -> None:
-    from kvstore.server.local import own_command
+def _print_examples(pki: PkiDirectory, listed: Sequence[str], is_new_cluster: bool) -> None:
+    from kvstore.cli import tls_examples
 
-    def listener_flags(prefix: str, port: int, name: str, authority: str) -> str:
-        advertise = "initial-advertise-peer-urls" if prefix else "advertise-client-urls"
-        return (
-            f"    --listen-{prefix.rstrip('-') or 'client'}-urls=https://localhost:{port}"
-            f" --{advertise}=https://localhost:{port} \\\n"
-            f"    --{prefix}cert-file={_shell_quote(pki.certificate(name))}"
-            f" --{prefix}key-file={_shell_quote(pki.key(name))}"
-            f" --{prefix}trusted-ca-file={_shell_quote(pki.certificate(authority))}"
-        )
-
-    click.echo(
-        "\nTo start a member with TLS (copy the directory to the other hosts, but omit *ca.key: "
-        f"these keys can issue trusted certificates):\n  {own_command()} serve "
-        "--initial-cluster=default=https://localhost:2380 \\\n"
-        f"{listener_flags('', 2379, SERVER, CLIENTS_AUTHORITY)} \\\n"
-        f"{listener_flags('peer-', 2380, MEMBER, MEMBERS_AUTHORITY)}"
-    )
-
-
-def _print_client_example(pki: PkiDirectory, stem: str) -> None:
-    from kvstore.server.local import own_command
-
-    click.echo(
-        f"\nTo connect a client:\n  {own_command()} --endpoints=https://localhost:2379 "
-        f"--cacert={_shell_quote(pki.certificate(CLIENTS_AUTHORITY))} "
-        f"--cert={_shell_quote(pki.certificate(stem))} --key={_shell_quote(pki.key(stem))} "
-        "endpoint health"
-    )
+    if is_new_cluster:
+        members = tls_examples.member_hosts(listed)
+        click.echo(f"\n{tls_examples.new_cluster_example(pki, members)}")
+        click.echo(f"\n{tls_examples.client_example(pki, CLIENT, members)}")
+    else:
+        click.echo(f"\n{tls_examples.existing_cluster_example(pki)}")
 
 
 def _shell_quote(path: Path) -> str:
