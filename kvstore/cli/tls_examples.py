@@ -73,7 +73,7 @@ def new_cluster_example(pki: PkiDirectory, members: Sequence[str]) -> str:
 def existing_cluster_example(pki: PkiDirectory) -> str:
     """Returns the instructions for members whose other flags are not known."""
     return (
-        f"{_copy_instruction(pki)}\n\nRegister a new member with `kvstore member add`. Every "
+        f"{_copy_instruction(pki)}\n\nIf a host is new, add it with `kvstore member add`. Every "
         f"member needs https:// URLs and these flags:\n    {_NEXT_LINE.join(_file_flags(pki))}"
     )
 

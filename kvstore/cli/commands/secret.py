@@ -117,6 +117,6 @@ def delete(session: Session, /, name: str, namespace: str | None) -> None:
 @secret.command(examples=("kvstore secret reencrypt",))
 @click.pass_obj
 def reencrypt(session: Session, /) -> None:
-    """Re-encrypt all secrets with the newest key, so that older keys can be retired."""
+    """Re-encrypt all secrets with the first key in the key file, to retire the other keys."""
     response = session.call(client.secrets.reencrypt())
     emit((f"{response.resealed} re-encrypted; all secrets now use key {response.newest_key}",))
