@@ -39,21 +39,17 @@ The last column of each table shows the level of support:
   [fault injection](../internals/reliability.md#fault-points) for testing.
 * **A YAML file**, set with `--config-file` or `KVSTORE_CONFIG_FILE`. It has the same keys as in
   etcd: the flag names, and the sections `client-transport-security`, `peer-transport-security` and
-  `socket-options`. Unlike in etcd, flags and variables
-  still apply to settings that the file omits. Unknown and duplicate keys are errors, although etcd
-  ignores unknown ones. The message lists every unknown key with its remedy. An empty value
-  selects the default. Strings need no quotes: `1.10`, `007` and `on` are read literally.
-  Keys of etcd 3.4 to 3.7 that have no equivalent, such as `enable-v2`, log a warning.
+  `socket-options`. An empty value selects the default. Strings need no quotes: `1.10`, `007` and
+  `on` are read literally. Unknown and duplicate keys are errors, but keys of etcd 3.4 to 3.7 that
+  have no equivalent, such as `enable-v2`, only log a warning.
 
-If a setting has several values, the file overrides flags, flags override `KVSTORE_` variables,
-and those override `ETCD_` variables. Of a repeated flag, the last value counts. Whenever the values
-differ, the server logs a warning that names both sources. (etcd does not start if a flag and a
-variable set the same thing.)
+Unlike in etcd, you can combine these sources. The file overrides flags, flags override `KVSTORE_`
+variables, and those override `ETCD_` variables. If you repeat a flag, the last value applies. The
+server logs a warning when two values of a setting differ.
 
-Any other variable with one of the two prefixes is named in a warning, without its value. The
-exceptions are the variables of kvstore's clients, agents and tests, and those that Kubernetes sets
-for Services, such as `ETCD_SERVICE_HOST`. The following variables, mostly from Bitnami's image of
-etcd, make the server exit with code 2, because ignoring them would lose data or a protection:
+The server also warns about unknown variables that have one of the two prefixes. The following
+variables, mostly from Bitnami's image of etcd, make it exit with code 2, because ignoring them
+could lose data or disable a protection:
 
 | Variable | What to do instead |
 | --- | --- |
@@ -74,10 +70,10 @@ URLs are separated by commas. `localhost` means both 127.0.0.1 and ::1 if the ho
 `unix:///run/kv.sock` is a Unix socket, for clients and members on the same host. `https://` and
 `unixs://` use [TLS](../how-to/tls.md).
 
-HTTP/1 is served on `--listen-client-http-urls`. Without that flag, it is served on the client
-ports, as in etcd. A client port that listens on loopback or on all addresses also serves it on its
-port + 2 (2381 for 2379), but only on loopback. If that additional port is needed for something
-else, the server skips it and logs a warning.
+As in etcd, the client ports also serve HTTP/1, unless you set `--listen-client-http-urls`. If a
+client port listens on loopback or on all addresses, the server also serves HTTP/1 on loopback at
+that port + 2 (2381 for 2379). If the additional port is in use, the server logs a warning and
+continues without it.
 """
 
 

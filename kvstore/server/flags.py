@@ -43,16 +43,16 @@ _MEMBER = (
         "snapshot-count",
         INT,
         "10000",
-        "Minimum number of applied entries between snapshots, unless they take 1 GiB. The WAL must "
-        "also have grown by 64 MiB or half the database size, whichever is larger. On a small "
-        "disk, 64 MiB and an eighth of the free space suffice.",
+        "Minimum number of applied entries between snapshots. A snapshot also waits until the WAL "
+        "has grown by 64 MiB or half the database size, whichever is larger. A member takes it "
+        "sooner if the entries are very large or disk space is low.",
     ),
     implemented(
         "snapshot-catchup-entries",
         INT,
         "5000",
-        "Number of applied entries to keep in memory for slow followers: at most 64 MiB, or 2 MiB "
-        "while no follower needs them. Older entries are read from disk.",
+        "Maximum number of applied entries to keep in memory for slow followers. They may use up "
+        "to 64 MiB. Older entries are read from disk.",
         aliases=("experimental-snapshot-catchup-entries",),
     ),
     ignored(
@@ -74,8 +74,8 @@ _MEMBER = (
         "election-timeout",
         INT,
         "1000",
-        "Election timeout in milliseconds: at least 5 heartbeat intervals, at most 50000. A "
-        "leader whose connections have closed is replaced sooner.",
+        "Election timeout in milliseconds. It must be at least 5 heartbeat intervals and at most "
+        "50000. Followers do not wait for it if the leader's connections close.",
     ),
     implemented(
         "initial-election-tick-advance",
@@ -99,8 +99,8 @@ _MEMBER = (
         "listen-client-http-urls",
         LIST,
         "",
-        "URLs to listen on for client HTTP traffic (default: the client URLs, and on loopback "
-        "also their port + 2, if that port is free).",
+        "URLs to listen on for client HTTP traffic. By default, the client URLs serve HTTP, and on "
+        "loopback so does their port + 2 if it is free.",
     ),
     implemented(
         "listen-metrics-urls",
@@ -233,8 +233,8 @@ _MEMBER = (
         "learner-max-staleness",
         DURATION,
         "1m",
-        "A learner or voter stops authorizing users and API keys once it has not synchronized "
-        "with the leader for this long. At least 1s; 0 disables the limit.",
+        "Maximum time for which a learner or a voter keeps authorizing users and API keys without "
+        "contact with the leader. The minimum is 1s, and 0 disables the limit.",
         is_extension=True,
     ),
     implemented(
@@ -360,9 +360,10 @@ _CLUSTERING = (
         "auto-compaction-quota-percent",
         INT,
         "100",
-        "Compact the oldest history, regardless of the retention, when it exceeds this percentage "
-        "of the quota that live data does not use. 100 keeps the history until writes need its "
-        "space, 1 to 90 keep less, and 0 disables compaction by size.",
+        "Percentage of the space left by live data in the quota that the history may use. Beyond "
+        "that, the oldest revisions are compacted, regardless of the retention. 100 keeps the "
+        "history until writes need its space, values from 1 to 90 keep less, and 0 disables "
+        "compaction by size.",
         is_extension=True,
     ),
     implemented(
@@ -411,11 +412,19 @@ _CLUSTERING = (
     ),
     unsupported("enable-v2", BOOL, "false", "Serve the v2 API.", _NO_V2),
     unsupported("proxy", TEXT, "off", "Run as a v2 proxy.", _NO_V2),
-    ignored("proxy-failure-wait", INT, "5000", "v2 proxy.", _NO_V2),
-    ignored("proxy-refresh-interval", INT, "30000", "v2 proxy.", _NO_V2),
-    ignored("proxy-dial-timeout", INT, "1000", "v2 proxy.", _NO_V2),
-    ignored("proxy-write-timeout", INT, "5000", "v2 proxy.", _NO_V2),
-    ignored("proxy-read-timeout", INT, "0", "v2 proxy.", _NO_V2),
+    ignored(
+        "proxy-failure-wait",
+        INT,
+        "5000",
+        "Time for which the v2 proxy avoids a failed endpoint.",
+        _NO_V2,
+    ),
+    ignored(
+        "proxy-refresh-interval", INT, "30000", "Endpoint refresh interval of the v2 proxy.", _NO_V2
+    ),
+    ignored("proxy-dial-timeout", INT, "1000", "Dial timeout of the v2 proxy.", _NO_V2),
+    ignored("proxy-write-timeout", INT, "5000", "Write timeout of the v2 proxy.", _NO_V2),
+    ignored("proxy-read-timeout", INT, "0", "Read timeout of the v2 proxy.", _NO_V2),
 )
 
 _OBSERVABILITY = (
@@ -478,7 +487,8 @@ _OBSERVABILITY = (
         "warning-unary-request-duration",
         DURATION,
         "300ms",
-        "Log requests of any API that take longer than this, unless they wait by design.",
+        "Log requests of any API that take longer than this. Requests that are meant to wait, such "
+        "as blocking queries, are not logged.",
         aliases=("experimental-warning-unary-request-duration",),
     ),
 )
@@ -553,8 +563,9 @@ TLS_FLAGS: tuple[Flag, ...] = (
         "allow-plaintext",
         LIST,
         "",
-        "Listeners that may serve other hosts without TLS although client certificates are "
-        "required, such as listen-dns,listen-consul. Only authentication protects them.",
+        "Listeners that may serve other hosts without TLS while client certificates are required, "
+        "such as listen-dns,listen-consul. Their clients need no certificate, so enable "
+        "authentication.",
         is_extension=True,
     ),
     ignored(
@@ -632,8 +643,8 @@ TLS_FLAGS: tuple[Flag, ...] = (
         "peer-allow-unauthenticated",
         BOOL,
         "false",
-        "Allow peers on other hosts without certificates, although clients need authentication or "
-        "certificates. Any host that reaches a peer port then has full access.",
+        "Accept peers without certificates even if clients need authentication or certificates. "
+        "Any host that can reach a peer port then has full access.",
         is_extension=True,
     ),
     implemented(
@@ -685,8 +696,8 @@ WEB_FLAGS = (
         "host-whitelist",
         FlagType.LIST,
         "",
-        "The only host names and addresses accepted in plaintext HTTP requests. * allows all "
-        "(default: all that are safe from DNS rebinding).",
+        "Host names and addresses that plaintext HTTP requests may use. * allows all. By default, "
+        "the member accepts the names that are safe from DNS rebinding.",
     ),
     implemented(
         "http-writes",
@@ -701,7 +712,11 @@ WEB_FLAGS = (
 
 LOGIN_FLAGS: tuple[Flag, ...] = (
     implemented(
-        "auth-token", TEXT, "simple", "Type of authentication token: simple, or jwt,sign-method=..."
+        "auth-token",
+        TEXT,
+        "simple",
+        "Type of token that a login returns: simple, or a JWT as in "
+        "jwt,sign-method=ES256,priv-key=FILE.",
     ),
     implemented("auth-token-ttl", INT, "300", "Idle timeout of simple tokens in seconds."),
     implemented("bcrypt-cost", INT, "10", "Cost of bcrypt password hashing, from 4 to 31."),
@@ -709,9 +724,9 @@ LOGIN_FLAGS: tuple[Flag, ...] = (
         "root-password-file",
         TEXT,
         "",
-        "Path to the initial password of the user root. If authentication has never been enabled, "
-        "the member enables it before it serves clients. KVSTORE_ROOT_PASSWORD can hold the "
-        "password instead.",
+        "Path to a file with the initial password of the user root. If authentication has never "
+        "been enabled, the member enables it before it serves clients. You can set "
+        "KVSTORE_ROOT_PASSWORD instead.",
         is_extension=True,
     ),
     implemented(
@@ -782,8 +797,8 @@ DNS_FLAGS: tuple[Flag, ...] = (
         "dns-user",
         TEXT,
         "",
-        "With authentication enabled, DNS returns only the services that this user may read. If "
-        "empty, it then rejects all queries.",
+        "User whose permissions apply to DNS queries while authentication is enabled. Without this "
+        "flag, all queries are then rejected.",
         is_extension=True,
     ),
     implemented(

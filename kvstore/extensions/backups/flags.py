@@ -9,7 +9,7 @@ BACKUP_FLAGS: tuple[Flag, ...] = (
         "backup-destination",
         FlagType.TEXT,
         "",
-        "Directory or s3://bucket/prefix in which to store scheduled backups. Enables them.",
+        "Enable scheduled backups, and store them in this directory or at s3://bucket/prefix.",
         is_extension=True,
     ),
     implemented(
@@ -23,8 +23,8 @@ BACKUP_FLAGS: tuple[Flag, ...] = (
         "backup-retain-count",
         FlagType.INT,
         "24",
-        "Number of most recent backups to keep, whatever their age. 0 keeps backups by age "
-        "only, or forever without --backup-retain-age.",
+        "Number of most recent backups to keep, regardless of their age. With 0, only "
+        "--backup-retain-age applies. If both are 0, all backups are kept.",
         is_extension=True,
     ),
     implemented(

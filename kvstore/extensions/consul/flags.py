@@ -59,7 +59,7 @@ CONSUL_FLAGS: tuple[Flag, ...] = (
         FlagType.LIST,
         "",
         "Datacenters to try, in order, when a service queried over DNS has no healthy local "
-        "instance. `nearest` tries all of them by distance.",
+        "instance. `nearest` tries all remote datacenters, starting with the nearest.",
         is_extension=True,
     ),
 )

@@ -17,7 +17,7 @@ MESH_FLAGS: tuple[Flag, ...] = (
         "mesh-certificate-ttl",
         FlagType.DURATION,
         "24h",
-        "Lifetime of workload certificates. They are renewed after half of it.",
+        "Lifetime of workload certificates. They are renewed when half of this time has passed.",
         is_extension=True,
     ),
 )

@@ -39,7 +39,8 @@ TRACING_FLAGS: tuple[Flag, ...] = (
         "distributed-tracing-sampling-rate",
         FlagType.INT,
         "0",
-        "Requests to sample per million, among those whose caller sent no trace context.",
+        "Number of requests to sample per million. Applies only to requests that arrive without a "
+        "trace context.",
         aliases=("experimental-distributed-tracing-sampling-rate",),
     ),
 )

@@ -54,8 +54,8 @@ ZOOKEEPER_FLAGS: tuple[Flag, ...] = (
         "zookeeper-require-auth",
         FlagType.LIST,
         "",
-        "Admit only ZooKeeper clients that authenticate with one of these schemes: sasl or x509. "
-        "The value none admits all. The default is sasl with --zookeeper-jaas-file, or else none.",
+        "Schemes with which ZooKeeper clients must authenticate: sasl, x509, or none to accept "
+        "every client. The default is sasl if --zookeeper-jaas-file is set, and none otherwise.",
         is_extension=True,
     ),
     implemented(
