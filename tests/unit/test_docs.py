@@ -57,6 +57,15 @@ FOREIGN_NAMES = {
     "kv.local",
     *("aws.env", "ca.crt", "kvstore.kvstore.svc", "tls.crt", "tls.key"),
     *("global.imagePullSecrets", "global.imageRegistry"),  # values of a parent Helm chart
+    # Hosts and fields in mesh resources.
+    *("cluster.local", "payment.shop", "payment.shop.svc.cluster.local", "api.pay"),
+    *("shop.example.com", "admin.example.com", "ADMIN.example.com"),
+    *(
+        "remote.ip",
+        "destination.ip",
+        "connection.sni",
+        "meshConfig.pathNormalization.normalization",
+    ),
     # ZooKeeper's security settings.
     *("java.security.auth.login.config", "enforce.auth.schemes", "superUser.N", "authProvider.N"),
     *("DigestAuthenticationProvider.superDigest", "X509AuthenticationProvider.superUser"),

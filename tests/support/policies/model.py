@@ -5,7 +5,7 @@ so that it cannot share a bug with the code under test. A proxy evaluates in thi
 
     PeerAuthentication, path normalization, CUSTOM, RequestAuthentication, DENY, ALLOW, routes
 
-The model follows docs/reference/mesh-resources.md instead of Istio in these places:
+The model follows docs/reference/mesh-security.md instead of Istio in these places:
 
 - Where a policy matches on paths, normalization is Istio's strictest, DECODE_AND_MERGE_SLASHES.
   The application must receive exactly the path that was authorized. A gateway does this after the

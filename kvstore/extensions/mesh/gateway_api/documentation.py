@@ -59,54 +59,52 @@ spec:
 | [Gateway](#kubernetesgateway), [ListenerSet](#listenerset) | yes | |
 | [HTTPRoute](#httproute), [GRPCRoute](#grpcroute) | yes | yes, with a Service as parent |
 | [TLSRoute](#tlsroute) | yes, passthrough or terminated | all connections to a Service |
-| [TCPRoute](#tcproute) | yes | the same |
+| [TCPRoute](#tcproute) | yes | all connections to a Service |
 | [UDPRoute](#udproute) | yes | no; UDP bypasses sidecars |
 | [ReferenceGrant](#referencegrant) | yes | not needed |
 | [BackendTLSPolicy](#backendtlspolicy) | yes | use a DestinationRule with `tls` |
 | [GatewayClass](#gatewayclass) | stored; all classes are served | |
 
-The `targetRefs` of an AuthorizationPolicy or RequestAuthentication may name a Gateway or Service.
-For a Gateway, the policy applies to its ports and hostnames. Where the hostnames of two Gateways
-overlap on one port, the DENY and CUSTOM policies of both apply. The Gateway with the more specific
-hostname supplies the issuers and, if it has any, the ALLOW policies. Gateways with equal hostnames
-share all policies, and a listener without a hostname also covers the Istio Gateways and built-in
-names on its port; `kvstore gateway run --gateway` separates Gateways completely.
-
 ## Precedence
 
-As the specification requires, a request goes to the listener with the most specific hostname.
-Its routes are ordered by hostname specificity, then by match specificity across all rules and
-resources, then by age. The [status](gateway-status.md) of a route shows whether it
-is attached and, if not, the specification's reason. `mesh lint` warns about the same problems.
+A request goes to the listener with the most specific hostname. Among that listener's routes, the
+most specific hostname wins, then the most specific match, and then the oldest route. The
+[status](gateway-status.md) of a route shows whether it is attached to a listener.
 
-**Conflicts with Istio resources.** A route [competes like a
-VirtualService](mesh-resources.md#precedence) for the same service or host, and `mesh lint` reports
-the conflict.
+If a route and a VirtualService have the same service or host, the [rules for two
+VirtualServices](mesh-resources.md#precedence) decide, and `mesh lint` reports the conflict.
 
-**A route for a service in another namespace** applies only to callers in the route's namespace,
-where it overrides the routes from the service's namespace.
+A route for a service in another namespace applies only to callers in the route's namespace. For
+those callers, it overrides the service's own routes.
+
+## Security policies
+
+If the `targetRefs` of an AuthorizationPolicy or a RequestAuthentication name a Gateway, the policy
+applies to that Gateway's ports and hostnames. A listener without a hostname covers all requests on
+its port, including those for Istio Gateways and built-in host names.
+
+If two Gateways have the same hostname on one port, the policies of both apply. If their hostnames
+only overlap, the DENY and CUSTOM policies of both apply. The token issuers then come from the
+Gateway with the more specific hostname, and so do the ALLOW policies if it has any. To separate
+Gateways completely, serve each with its own `kvstore gateway run --gateway NAME`.
 
 ## Backends
 
-A backend exists if it has, or recently had, a registered instance in any status, or if a
-[Service](mesh-resources.md#service), a ServiceEntry or a WorkloadEntry declares it. An
-[EndpointSlice](mesh-resources.md#endpointslice) adds addresses to a Service. Each backend gets its
-share of the weight, even if that share fails:
+A backend exists if a [Service](mesh-resources.md#service), a ServiceEntry or a WorkloadEntry
+declares it, or if it has a registered instance. It continues to exist while its last instance is in
+the [history](service-registry.md#history), for up to seven days. Each backend gets its share of the
+traffic, even if that share fails:
 
 | backend | HTTPRoute | GRPCRoute | TCPRoute, TLSRoute | UDPRoute |
 |---|---|---|---|---|
-| missing, unknown kind, no ReferenceGrant | 500 | `UNAVAILABLE` | connection closed | dropped |
+| does not exist, or lacks a ReferenceGrant | 500 | `UNAVAILABLE` | connection closed | dropped |
 | exists, but has no ready endpoint | 503 | `UNAVAILABLE` | connection closed | dropped |
 
-- **A service outlives its last instance** for as long as the
-  [history](service-registry.md#history) has
-  it, up to seven days. Clients get a 503, which they may retry, during a crash or a redeployment.
-  For a 503 before the first registration, apply a Service resource.
-- **A wrong port does not invalidate a backend.** Registered instances then get the traffic on
-  their main port, or on the Service's only port. `mesh lint` warns if there are several.
-- **UDP weights apply to senders**, not to single datagrams: a hash of the sender's address and port
-  selects the backend. A UDPRoute has at most 16 backends.
-- A `Hostname` backend without a ServiceEntry is resolved through DNS; a failure returns 503.
+If a route names a port that the backend lacks, the traffic goes to the instances' main port, or to
+the Service's only port. `mesh lint` warns if the backend has several ports.
+
+A `Hostname` backend without a ServiceEntry is resolved through DNS. Requests get 503 if that
+fails. A UDPRoute can have up to 16 backends.
 
 ## Namespace selectors
 
@@ -128,10 +126,10 @@ publish routes, so grant write permission on `/kvstore/mesh/namespace/` only to 
 
 - Istio has a kind of the same name, so a Gateway is listed as `KubernetesGateway`, or `gtw` for
   short: `kvstore mesh get gtw web`.
-- Every `kvstore gateway run` process serves the Gateways of its own namespace and of those that
-  [it allows](mesh-resources.md#namespace-isolation), unless `infrastructure.labels` selects
-  some. For an address per Gateway, as in Kubernetes, start each process with
-  `--gateway NAMESPACE/NAME`. Gateways that have the same port and hostname need this.
+- kvstore starts no proxies. Each `kvstore gateway run` process serves all Gateways of [its
+  namespace](mesh-security.md#namespace-isolation), except those whose `infrastructure.labels` do
+  not match its labels. To give a Gateway its own address, start a process with
+  `--gateway NAMESPACE/NAME`. Two Gateways with the same port and hostname need separate processes.
 - A Secret or ConfigMap is the
   [directory](gateway.md#per-host-certificates) `NAMESPACE/NAME`
   under `--credentials`.
@@ -145,12 +143,12 @@ HTTPRoute or GRPCRoute.
 _FEATURES: Final = """\
 ## Supported features
 
-These are all named features of the specification at v1.6.1. Each is supported unless its note says
-otherwise.
+These are all the features that version 1.6.1 of the specification names. Each is supported unless
+its note says otherwise.
 """
 _FIELDS: Final = """\
-The field tables below are generated
-(`python -m kvstore.extensions.mesh.gateway_api.documentation docs/reference/gateway-api.md`).
+<!-- Generated by
+python -m kvstore.extensions.mesh.gateway_api.documentation docs/reference/gateway-api.md -->
 """
 _LIMITATIONS: Final = """
 ## Limitations by client type

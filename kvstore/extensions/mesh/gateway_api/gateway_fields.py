@@ -107,7 +107,7 @@ def namespaces_message(title: str, default: From) -> Message:
         make,
         (
             Field("from", choice(From), f"default `{default}`", "how"),
-            Field("selector", _SELECTOR, "for `Selector`"),
+            Field("selector", _SELECTOR, "required if `from` is `Selector`"),
         ),
     )
 

@@ -48,7 +48,7 @@ GATEWAY_CLASS: Final = Message(
 REFERENCE_GRANT: Final = Message(
     "ReferenceGrant",
     "Allows resources in other namespaces to refer to Services and Secrets in this one. It can "
-    "also [extend the reach](mesh-resources.md#namespace-isolation) of their resources.",
+    "also [extend the reach](mesh-security.md#namespace-isolation) of their resources.",
     lambda grantees, to: ReferenceGrant(grantees, to),
     (
         Field(
@@ -158,7 +158,7 @@ _VALIDATION: Final = Message(
                             "kind",
                             required=True,
                         ),
-                        Field("hostname", HOSTNAME, "a host"),
+                        Field("hostname", HOSTNAME, "accepted DNS name"),
                         Field("uri", TEXT, "`spiffe://…`"),
                     ),
                 )

@@ -426,7 +426,8 @@ class Operation:
     hosts: Annotated[
         tuple[StringMatch, ...],
         _ANY,
-        f"the `Host`; to [allow](#ambiguous-requests) it with a port, add `a.b.c:*`{_WILDCARDS}",
+        "the `Host` header; an ALLOW rule needs `example.com:*` to [match any "
+        f"port](mesh-security.md#ambiguous-requests){_WILDCARDS}",
     ] = ()
     """The `Host`, including its port. Case-insensitive."""
     not_hosts: Annotated[tuple[StringMatch, ...], _ANY, "none may match"] = ()
@@ -660,7 +661,7 @@ class JwtRule:
     jwks_uri: Annotated[
         str,
         Scalar("URL", _url),
-        "JWKS URL; without this and `jwks`, [discovery is used](#jwt-signing-keys)",
+        "URL of the signing keys; default: [discovered](mesh-security.md#jwt-signing-keys)",
     ] = ""
     jwks: Annotated[str, Scalar("JSON", _keys), "inline JWKS"] = ""
     from_headers: Annotated[

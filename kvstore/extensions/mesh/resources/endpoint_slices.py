@@ -221,11 +221,12 @@ ENDPOINT_SLICE: Final = Message(
     "instances. A Service may have several slices. The fields are at the top level, not in "
     "`spec`. Only proxies and gRPC clients see these endpoints; the registry and DNS do not. "
     "Applying a slice requires [permission to register instances](../how-to/authentication.md) of "
-    "its service. Clients with an identity use mutual TLS if a `STRICT` PeerAuthentication "
-    f"applies or the slice has the label `{TLS_MODE[0]}: {TLS_MODE[1]}`; they expect the identity "
-    "of the service, or of the `app` that it selects. Otherwise they use plaintext, and `mesh "
-    "lint` warns if the service's instances use mutual TLS. Proxyless gRPC clients then omit these "
-    "endpoints, unless a PeerAuthentication sets `PERMISSIVE` or `DISABLE`.",
+    "its service.\n\n"
+    "Callers use mutual TLS if a `STRICT` PeerAuthentication applies, or if the slice has the "
+    f"label `{TLS_MODE[0]}: {TLS_MODE[1]}`. The endpoints must then have the identity of the "
+    "service, or of the `app` that it selects. Otherwise, callers use plaintext. If the service's "
+    "instances use mutual TLS, proxyless gRPC clients omit the plaintext endpoints, unless a "
+    "PeerAuthentication sets `PERMISSIVE` or `DISABLE`.",
     _slice,
     (
         *fields_of(EndpointSlice),

@@ -105,8 +105,8 @@ def _host(node: SourceNode, reader: Reader) -> GatewayHost:
 class CertificateFiles(NamedTuple):
     """Paths on the gateway's host."""
 
-    server_certificate: Annotated[str, TEXT, "a path"]
-    private_key: Annotated[str, TEXT, "a path"]
+    server_certificate: Annotated[str, TEXT, "path of the certificate"]
+    private_key: Annotated[str, TEXT, "path of the private key"]
 
 
 class ServerTlsMode(StrEnum):
@@ -141,7 +141,7 @@ class ServerTls:
         Field(
             "serverCertificate", TEXT, "path on the gateway's host", attribute="server_certificate"
         ),
-        Field("privateKey", TEXT, "a path", attribute="private_key"),
+        Field("privateKey", TEXT, "path of the private key", attribute="private_key"),
         Field(
             "tlsCertificates",
             ListOf(
@@ -149,7 +149,7 @@ class ServerTls:
                 1,
                 2,
             ),
-            "one RSA and one ECDSA",
+            "an RSA and an ECDSA certificate",
         ),
     ] = ()
     credential_names: Annotated[
@@ -160,7 +160,7 @@ class ServerTls:
             "`NAMESPACE/NAME/` under `--credentials`: `tls.crt`, `tls.key`; `ca.crt` for `MUTUAL`",
             attribute="credential_name",
         ),
-        Field("credentialNames", ListOf(TEXT, 1, 2), "one RSA and one ECDSA"),
+        Field("credentialNames", ListOf(TEXT, 1, 2), "an RSA and an ECDSA certificate"),
     ] = ()
     ca_certificates: Annotated[str, TEXT, "path of the client CA bundle"] = ""
     ca_cert_credential_name: Annotated[str, TEXT, "separate directory for `ca.crt`"] = ""

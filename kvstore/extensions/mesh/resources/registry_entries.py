@@ -378,8 +378,8 @@ def _is_address(text: str) -> bool:
 SERVICE_ENTRY: Final = Message(
     "ServiceEntry",
     "Adds hosts that are not in the registry, so that callers can reach them and routes and "
-    "policies apply to them. A name server must respond within two seconds, because a proxy "
-    "fetches no other upstream during a name's first lookup.",
+    "policies apply to them. The name server for these hosts must respond within two seconds, "
+    "because a proxy loads no other upstream while it first resolves a name.",
     ServiceEntry,
     exclusive=(("endpoints", "workloadSelector"),),
     check=_check_entry,

@@ -273,7 +273,7 @@ class HttpMatch:
     uri: Annotated[
         StringMatch | None, PATH_MATCH, "the path; prefix `/api` also matches `/apix`"
     ] = None
-    ignore_uri_case: Annotated[bool, FLAG, "for `exact` and `prefix`"] = False
+    ignore_uri_case: Annotated[bool, FLAG, "makes `exact` and `prefix` ignore case"] = False
     headers: Annotated[
         Mapping[str, StringMatch],
         MapOf(VALUE_MATCH, _matched_header, "header"),
@@ -284,7 +284,7 @@ class HttpMatch:
     without_headers: Annotated[
         Mapping[str, StringMatch],
         MapOf(VALUE_MATCH, _matched_header, "header"),
-        "negated match; a missing header matches",
+        "headers that must be absent or must not match",
     ] = field(default_factory=dict)
     method: Annotated[StringMatch | None, TEXT_MATCH, "such as `GET`"] = None
     authority: Annotated[StringMatch | None, TEXT_MATCH, "the `Host`"] = None
@@ -579,7 +579,7 @@ class Retries:
     """A retry policy."""
 
     attempts: Annotated[int, number(), "number of retries; 0 disables"] = 2
-    per_try_timeout_ms: Annotated[int, DURATION, "per attempt"] = 0
+    per_try_timeout_ms: Annotated[int, DURATION, "timeout for each attempt"] = 0
     """0 means that only the route timeout applies."""
     retry_on: Annotated[
         tuple[str, ...],
@@ -833,7 +833,9 @@ class HttpRoute:
         ResourceName | None, _DELEGATE, "use the routes of a VirtualService without hosts"
     ] = None
     rewrite: Annotated[Rewrite | None, REWRITE, "rewrite the path and `Host`"] = None
-    timeout_ms: Annotated[int, DURATION, "whole request, including retries; default: none"] = 0
+    timeout_ms: Annotated[
+        int, DURATION, "timeout for the whole request, including retries; default: none"
+    ] = 0
     retries: Annotated[Retries, RETRIES, "retry policy"] = DEFAULT_RETRIES
     fault: Annotated[Fault | None, FAULT, "fault injection"] = None
     mirrors: Annotated[

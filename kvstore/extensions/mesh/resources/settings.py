@@ -177,7 +177,7 @@ class HttpAuthorizer(Authorizer):
         tuple[StringMatch, ...], _HEADERS, "response headers to return to the client"
     ] = ()
     headers_to_downstream_on_deny: Annotated[
-        tuple[StringMatch, ...], _HEADERS, "the same on denial; default: all"
+        tuple[StringMatch, ...], _HEADERS, "response headers to return on denial; default: all"
     ] = ()
 
 
@@ -436,7 +436,7 @@ class MeshSettings:
         Field(
             "pathNormalization",
             _PATHS,
-            "see [Path normalization](#path-normalization)",
+            "see [Path normalization](mesh-security.md#path-normalization)",
             before="trustDomain",
         ),
     ] = PathNormalization.DEFAULT

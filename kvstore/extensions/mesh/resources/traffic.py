@@ -373,7 +373,7 @@ class KeepAlive(NamedTuple):
 
     probes: Annotated[int, number(), "failed probes before closing"] = 0
     time_ms: Annotated[int, DURATION, "idle time before the first probe"] = 0
-    interval_ms: Annotated[int, DURATION, "between probes"] = 0
+    interval_ms: Annotated[int, DURATION, "time between probes"] = 0
 
 
 _KEEP_ALIVE: Final = Message("TcpKeepalive", "Defaults come from the operating system.", KeepAlive)
@@ -407,8 +407,8 @@ class Upgrade(StrEnum):
 class Http2KeepAlive(NamedTuple):
     """HTTP/2 ping settings."""
 
-    interval_ms: Annotated[int, DURATION, "between pings"]
-    timeout_ms: Annotated[int, DURATION, "for the reply"]
+    interval_ms: Annotated[int, DURATION, "time between pings"]
+    timeout_ms: Annotated[int, DURATION, "time to wait for the reply"]
 
 
 _HTTP2_KEEP_ALIVE: Final = Message("HTTP2KeepAlive", "", Http2KeepAlive)
@@ -418,18 +418,20 @@ _HTTP2_KEEP_ALIVE: Final = Message("HTTP2KeepAlive", "", Http2KeepAlive)
 class HttpPool:
     """Request limits from one caller to the host, for both HTTP/1 and HTTP/2. 0 means no limit."""
 
-    http1_max_pending_requests: Annotated[int, number(), "queued requests"] = 0
-    http2_max_requests: Annotated[int, number(), "in-flight requests"] = 0
+    http1_max_pending_requests: Annotated[int, number(), "maximum queued requests"] = 0
+    http2_max_requests: Annotated[int, number(), "maximum requests in flight"] = 0
     max_requests_per_connection: Annotated[int, number(0, 2**29), "1 disables keep-alive"] = 0
-    max_retries: Annotated[int, number(), "in-flight retries"] = 0
-    idle_timeout_ms: Annotated[int, DURATION, "per connection; default 1h"] = 0
+    max_retries: Annotated[int, number(), "maximum retries in flight"] = 0
+    idle_timeout_ms: Annotated[
+        int, DURATION, "time until an idle connection is closed; default 1h"
+    ] = 0
     """0 uses the timeout of `TcpPool`."""
     h2_upgrade_policy: Annotated[Upgrade, choice(Upgrade), "upgrade HTTP/1.1 to HTTP/2"] = (
         Upgrade.DEFAULT
     )
     use_client_protocol: Annotated[bool, FLAG, "keep the caller's HTTP version"] = False
     """Whether requests keep the caller's HTTP version, which disables upgrades."""
-    max_concurrent_streams: Annotated[int, number(), "per HTTP/2 connection"] = 0
+    max_concurrent_streams: Annotated[int, number(), "maximum streams per HTTP/2 connection"] = 0
     http2_keep_alive: Annotated[Http2KeepAlive | None, _HTTP2_KEEP_ALIVE, "HTTP/2 pings"] = None
 
 
@@ -468,18 +470,24 @@ _CONNECTION_POOL: Final = Message(
 class OutlierDetection:
     """Settings for ejecting failing instances. Each caller tracks failures independently."""
 
-    consecutive5xx_errors: Annotated[int, number(), "default 5; 0 disables"] = 5
+    consecutive5xx_errors: Annotated[
+        int, number(), "errors before ejection; default 5; 0 disables"
+    ] = 5
     """The error threshold, including refused connections. 0 disables it."""
-    consecutive_gateway_errors: Annotated[int, number(), "counts 502, 503 and 504"] = 0
+    consecutive_gateway_errors: Annotated[
+        int, number(), "502, 503 or 504 responses before ejection"
+    ] = 0
     """The threshold for 502, 503 and 504. 0 disables it."""
-    interval_ms: Annotated[int, DURATION, "between ejection sweeps; default 10s"] = 10_000
+    interval_ms: Annotated[int, DURATION, "time between ejection checks; default 10s"] = 10_000
     base_ejection_time_ms: Annotated[
-        int, DURATION, "multiplied by the ejection count; default 30s"
+        int, DURATION, "length of the first ejection, which grows with each one; default 30s"
     ] = 30_000
     max_ejection_percent: Annotated[
         int, PERCENT, "default 10; one instance can always be ejected"
     ] = 10
-    min_health_percent: Annotated[int, PERCENT, "panic threshold; 0 disables"] = 0
+    min_health_percent: Annotated[
+        int, PERCENT, "if fewer instances are healthy, all get traffic; 0 disables"
+    ] = 0
     """The panic threshold: below this share of healthy instances, requests go to all instances. 0
     disables it."""
     split_external_local_origin_errors: Annotated[
@@ -560,8 +568,8 @@ class ClientTls:
     client_certificate: Annotated[
         str, TEXT, "path on the caller's host, in `NAMESPACE/NAME/` under `--credentials`"
     ] = ""
-    private_key: Annotated[str, TEXT, "a path"] = ""
-    ca_certificates: Annotated[str, TEXT, "a path; default: system CAs"] = ""
+    private_key: Annotated[str, TEXT, "path of the private key"] = ""
+    ca_certificates: Annotated[str, TEXT, "path of the CA bundle; default: system CAs"] = ""
     ca_crl: Annotated[str, TEXT, "path of the revocation list"] = ""
     credential_name: Annotated[
         str, TEXT, "gateways only: a credential in this namespace, instead of paths"
@@ -652,10 +660,14 @@ _TLS: Final = Message(
 class RetryBudget:
     """Limits retries to a percentage of the requests in flight."""
 
-    percent: Annotated[float, decimal(0, 100, "percent"), "of in-flight requests; default 20"] = (
-        20.0
-    )
-    min_retry_concurrency: Annotated[int, number(), "always allowed; default 3"] = 3
+    percent: Annotated[
+        float,
+        decimal(0, 100, "percent"),
+        "retries as a share of the requests in flight; default 20",
+    ] = 20.0
+    min_retry_concurrency: Annotated[
+        int, number(), "retries that are always allowed; default 3"
+    ] = 3
     budget_interval_ms: Annotated[
         int, DURATION_OR_NONE, "window of past requests that also count"
     ] = 0
@@ -753,7 +765,9 @@ class Subset:
         default_factory=dict
     )
     traffic_policy: Annotated[
-        TrafficPolicy | None, _TRAFFIC_POLICY, "each part replaces the host's entirely"
+        TrafficPolicy | None,
+        _TRAFFIC_POLICY,
+        "each part that is set, such as `connectionPool`, replaces that part of the host's policy",
     ] = None
 
 
@@ -770,9 +784,9 @@ class DestinationRule:
     export_to: Annotated[
         tuple[str, ...], EXPORT_TO, "client namespaces: `.` (this one), `*` (all, default)"
     ] = ALL_NAMESPACES
-    workload_selector: Annotated[Labels, SELECTOR, "only these callers, in this namespace"] = field(
-        default_factory=dict
-    )
+    workload_selector: Annotated[
+        Labels, SELECTOR, "limits the rule to these callers in its namespace"
+    ] = field(default_factory=dict)
 
     def traffic_policies(self) -> Iterator[TrafficPolicy]:
         """Yields the policies of the host and of its subsets, and those for individual ports."""

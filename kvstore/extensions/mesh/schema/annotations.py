@@ -143,7 +143,7 @@ ANNOTATIONS: Final[Mapping[str, Annotation]] = {
     "limit-by-address": Annotation(
         lambda text: {"limit_by_address": _rate(text)},
         "a rate: `20/minute`",
-        "the same per client address (per /64 for IPv6)",
+        "like `kvstore/limit`, but for each client address (each /64 for IPv6)",
     ),
 }
 """All annotations, by name without the `kvstore/` prefix."""

@@ -80,7 +80,7 @@ _TEXT: Final = (
 )
 TARGETS: Final = (
     Field("targetRefs", _Single(_TARGET), _TEXT, "selector"),
-    Field("targetRef", _TARGET, "single-target form", "selector"),
+    Field("targetRef", _TARGET, "like `targetRefs`, with one target", "selector"),
 )
 """The alternatives to `selector`."""
 EXCLUSIVE: Final = (("selector", "targetRefs", "targetRef"),)
