@@ -11,11 +11,14 @@ from typing import Final
 import click
 
 _BOOLEANS: Final = ("true", "t", "yes", "y", "on", "1", "false", "f", "no", "n", "off", "0")
+_VERSION: Final = "--version"
+"""Alone, it prints kvstore's version. With a value, it is a subcommand's flag for a service's."""
 
 
 def pass_on_flags(ctx: click.Context, args: list[str]) -> list[str]:
     """Moves the flags that a group does not have behind the name of its subcommand.
 
+    Each is joined with its value, so that no word before the subcommand becomes its argument.
     Without a valid subcommand, `args` are returned unchanged, so that click reports the first word
     that it does not know.
     """
@@ -29,21 +32,36 @@ def pass_on_flags(ctx: click.Context, args: list[str]) -> list[str]:
     while rest and is_flag(rest[0]) and rest[0] != "--":
         word = rest.pop(0)
         name = word.partition("=")[0] if word.startswith("--") else word[:2]
-        words = own if name in options else passed
-        words.append(word)
-        if word != name or not rest:
-            continue
-        if name in options:
-            has_value = takes_as_value(options[name], rest[0])
-        elif is_flag(rest[0]):
-            has_value = rest[0][1].isdigit()  # a negative number
+        may_have_value = word == name and bool(rest)
+        if name in options and name != _VERSION:
+            has_value = may_have_value and takes_as_value(options[name], rest[0])
+            own += [word, rest.pop(0)] if has_value else [word]
+        elif may_have_value and _is_value(name, rest[0], group, ctx):
+            passed.append(f"{name}={rest.pop(0)}")
         else:
-            has_value = not _is_switch(name, _find(group, ctx, rest[0]))
-        if has_value:
-            words.append(rest.pop(0))
-    if not (passed and rest and _find(group, ctx, rest[0])):
+            (own if word in options else passed).append(word)
+    command = _find(group, ctx, rest[0]) if passed and rest else None
+    if command is None:
         return args
-    return [*own, rest[0], *passed, *rest[1:]]
+    return [*own, rest[0], *(_complete(each, command, ctx) for each in passed), *rest[1:]]
+
+
+def _is_value(name: str, word: str, group: click.Group, ctx: click.Context) -> bool:
+    """Returns whether the word after a subcommand's flag is its value."""
+    if is_flag(word):
+        return word[1].isdigit()  # a negative number
+    command = _find(group, ctx, word)
+    return command is None or not (name == _VERSION or _needs_no_value(name, command))
+
+
+def _complete(word: str, command: click.Command, ctx: click.Context) -> str:
+    """Keeps a flag without a value from taking the command's first argument as one."""
+    option = options_by_name(command, ctx).get(word)
+    if option is None or option.is_flag:
+        return word
+    if isinstance(option.flag_value, str):
+        return f"{word}={option.flag_value}"
+    raise click.BadOptionUsage(word, f"Option {word!r} requires an argument.", ctx)
 
 
 def options_by_name(command: click.Command, ctx: click.Context) -> dict[str, click.Option]:
@@ -78,13 +96,13 @@ def _find(group: click.Group, ctx: click.Context, word: str) -> click.Command | 
         return None
 
 
-def _is_switch(name: str, command: click.Command | None) -> bool:
-    """Returns whether a command, or one of its subcommands, has this flag without a value."""
+def _needs_no_value(name: str, command: click.Command | None) -> bool:
+    """Returns whether a command, or one of its subcommands, accepts this flag without a value."""
     if command is None:
         return False
     ctx = click.Context(command)
     if (option := options_by_name(command, ctx).get(name)) is not None:
-        return option.type is click.BOOL or option.is_flag
+        return option.is_flag or isinstance(option.flag_value, str)
     return isinstance(command, click.Group) and any(
-        _is_switch(name, command.get_command(ctx, each)) for each in command.list_commands(ctx)
+        _needs_no_value(name, command.get_command(ctx, each)) for each in command.list_commands(ctx)
     )

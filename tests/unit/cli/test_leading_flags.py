@@ -37,10 +37,16 @@ def parse(line: str) -> tuple[str, dict[str, Any], dict[str, Any]]:
         ("-n shop service get cart", "service get cart -n shop"),
         ("-nshop service get cart", "service get cart -n shop"),
         ("--ttl 5 lock a -- ls -l", "lock a --ttl 5 -- ls -l"),
-        ("--name n1 serve", "serve --name n1"),
+        ("--name n1 serve", "serve --name=n1"),
         ("--insecure-transport get a", "get a --insecure-transport=true"),
         ("get --insecure-transport a", "get a --insecure-transport=true"),
         ("--insecure-transport false get a", "get a --insecure-transport=false"),
+        ("--prev-kv false put a", "put a"),
+        ("--prev-kv true del z", "del z --prev-kv"),
+        ("--listen-dns agent run ls", "agent run --listen-dns=localhost:8600 ls"),
+        ("--listen-dns :53 agent run ls", "agent run --listen-dns=:53 ls"),
+        ("--version v2 service get cart", "service get cart --version v2"),
+        ("--version=v2 service get cart", "service get cart --version v2"),
         # A value or an argument may be spelled like a command.
         ("--name get --data-dir save snapshot restore f", "s r f --name=get --data-dir=save"),
         ("--prefix get del", "get del --prefix"),
@@ -58,9 +64,28 @@ def test_the_position_of_a_flag_does_not_matter(line: str, plain: str) -> None:
         ("--endpoint a:1 get a", "Did you mean '--endpoints'?"),
         ("--data-dir d get a", "No such option '--data-dir'"),
         ("--prefix", "No such option '--prefix'"),
+        ("--version v2 get a", "No such option '--version'"),
     ],
 )
 def test_a_flag_that_the_command_lacks_is_named(line: str, error: str) -> None:
     output = run(*line.split())
     assert output.code == 128
     assert error in output.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        ("--prev-kv user del zoe", "'--prev-kv' does not take a value"),
+        ("--lease --debug put 1 a b", "'--lease' requires an argument"),
+        ("service -n --debug get shop cart", "'-n' requires an argument"),
+    ],
+)
+def test_no_word_changes_between_a_value_and_an_argument(line: str, error: str) -> None:
+    with pytest.raises(click.UsageError, match=error):
+        parse(line)
+
+
+@pytest.mark.parametrize("line", ["--version", "--version get a", "--version --debug"])
+def test_the_version_flag_without_a_value_prints_the_version(line: str) -> None:
+    assert run(*line.split()).stdout.startswith(b"kvstore Version: ")
