@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 
 import dns.exception
 import dns.message
+import dns.name
 import dns.wire
 from dns.opcode import Opcode
 from dns.rcode import Rcode
@@ -173,12 +174,12 @@ def read_outline(message: bytes) -> tuple[Query, int]:
     parser = dns.wire.Parser(message, _HEAD_BYTES)
     with suppress(dns.exception.DNSException):
         for _ in range(questions):
-            owner, type_and_class = parser.get_name(), parser.get_bytes(4)
+            owner, type_and_class = dns.name.from_wire_parser(parser), parser.get_bytes(4)
             if has_question:
                 name = owner.to_wire() or b""
                 question = name + type_and_class
         for index in range(answers + authority + additional):
-            parser.get_name()
+            dns.name.from_wire_parser(parser)
             kind, payload_bytes, ttl = parser.get_struct("!HHL")
             if kind == _OPT and index >= answers + authority:
                 edns, edns_ttl = max(payload_bytes, UDP_BYTES_PLAIN), ttl

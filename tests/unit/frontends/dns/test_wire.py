@@ -6,7 +6,9 @@ import struct
 
 import dns.flags
 import dns.message
+import dns.opcode
 import dns.rcode
+import dns.rdatatype
 import dns.tsig
 import pytest
 from hypothesis import given
@@ -190,6 +192,22 @@ def test_an_error_response_has_no_opt_record_without_edns(fault: str) -> None:
     message, rcode = faulty_queries()[fault]
     response = dns.message.from_wire(ResponderHarness(many(1)).send(message) or b"")
     assert (dns.rcode.to_text(response.rcode()), response.edns) == (rcode, -1)
+
+
+@pytest.mark.parametrize(
+    ("opcode", "kind", "rcode"),
+    [("QUERY", "A", "NOERROR"), ("QUERY", "IXFR", "NOTIMP"), ("UPDATE", "SOA", "NOTIMP")],
+)
+def test_the_opt_record_is_found_after_a_compressed_name(
+    opcode: str, kind: str, rcode: str
+) -> None:
+    message = query(use_edns=0)
+    record = b"\xc0\x0c" + struct.pack(">HHLH", dns.rdatatype.A, 1, 0, 4) + bytes(4)
+    head = message[:2] + struct.pack(">5H", dns.opcode.from_text(opcode) << 11, 1, 0, 1, 1)
+    question = message[12:-15] + struct.pack(">HH", dns.rdatatype.from_text(kind), 1)
+    sent = head + question + record + message[-11:]
+    response = dns.message.from_wire(ResponderHarness(many(1)).send(sent) or b"")
+    assert (dns.rcode.to_text(response.rcode()), response.edns) == (rcode, 0)
 
 
 def test_a_query_without_a_question_gets_an_opt_record() -> None:
