@@ -254,8 +254,9 @@ class Destination:
             self._objects.abort(file)
         files = set(self._objects.names())
         for file in filter(expired, files):
-            if backup_name_of(file) + SUFFIX not in files:
-                self._objects.delete(file)
+            if (manifest_file := backup_name_of(file) + SUFFIX) not in files:
+                # The backup may be complete, and its manifest deleted by mistake.
+                self._objects.delete(file, needed_by=manifest_file)
 
     def _checksum(
         self, manifest: Manifest, keys: Keyring | None, check: Callable[[], None]

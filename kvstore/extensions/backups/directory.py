@@ -63,7 +63,7 @@ class DirectoryStore:
     def names(self) -> list[str]:
         return [name for name in self._entries() if not name.endswith(_PART)]
 
-    def delete(self, name: str) -> None:
+    def delete(self, name: str, needed_by: str = "") -> None:
         with self._errors(f"delete {name} from"), suppress(FileNotFoundError):
             (self._path / name).unlink()
             sync_directory(self._path)

@@ -24,8 +24,9 @@ class ObjectStore(Protocol):
     def names(self) -> list[str]:
         """Lists the complete objects."""
 
-    def delete(self, name: str) -> None:
-        """Deletes an object, if it exists."""
+    def delete(self, name: str, needed_by: str = "") -> None:
+        """Deletes an object, if it exists. A store with versions deletes them too, unless it has a
+        version of the object `needed_by`, which an operator could then still recover."""
 
     def unfinished(self) -> list[str]:
         """Lists the objects whose `put` is in progress or was interrupted."""

@@ -169,29 +169,33 @@ class S3Store:
     def names(self) -> list[str]:
         return [name for name, _ in self._list("list_objects_v2", ("Contents",))]
 
-    def delete(self, name: str) -> None:
+    def delete(self, name: str, needed_by: str = "") -> None:
         with suppress(MissingObjectError), self._errors(f"delete {name} from"):
             if self._client.delete_object(**self._key(name)).get("DeleteMarker"):
-                self._delete_versions(name)
+                self._delete_versions(name, needed_by)
 
-    def _delete_versions(self, name: str) -> None:
+    def _delete_versions(self, name: str, needed_by: str) -> None:
         """Frees the space of an object that a versioned bucket has only hidden.
 
         A policy or Object Lock may forbid that on purpose, so a failure is not an error. The delete
         markers go last, because the object would otherwise reappear.
         """
         try:
-            versions = self._list("list_object_versions", ("Versions", "DeleteMarkers"), name)
-            for each, entry in versions:
-                if each == name:
-                    with suppress(MissingObjectError), self._errors("delete a version from"):
-                        self._client.delete_object(**self._key(name), VersionId=entry["VersionId"])
+            if needed_by and self._version_ids(needed_by, "Versions"):
+                return
+            for version_id in self._version_ids(name, "Versions", "DeleteMarkers"):
+                with suppress(MissingObjectError), self._errors("delete a version from"):
+                    self._client.delete_object(**self._key(name), VersionId=version_id)
         except BackupError as error:
             self._warn(
                 f"{name} is deleted, but still takes space in the versioned bucket: {error}; allow "
                 "s3:ListBucketVersions and s3:DeleteObjectVersion, or let a lifecycle rule expire "
                 "noncurrent versions"
             )
+
+    def _version_ids(self, name: str, *fields: str) -> list[str]:
+        entries = self._list("list_object_versions", fields, name)
+        return [entry["VersionId"] for each, entry in entries if each == name]
 
     def unfinished(self) -> list[str]:
         return [name for name, _ in self._uploads()]

@@ -5,12 +5,14 @@ from __future__ import annotations
 import io
 from collections.abc import Callable
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from botocore.awsrequest import AWSResponse
 from urllib3 import HTTPResponse
 
+from kvstore.extensions.backups.destination import open_destination
+from kvstore.extensions.backups.manifest import new_name
 from kvstore.extensions.backups.objects import (
     BackupError,
     UnavailableObjectError,
@@ -33,6 +35,7 @@ class Transport:
 
     def __init__(self) -> None:
         self.requests: list[Any] = []
+        self.headers: dict[str, str] = {}
         self.respond: Callable[[Any], tuple[int, str]] = lambda request: (
             200,
             SESSION if request.url.endswith("?session") else "",
@@ -42,7 +45,7 @@ class Transport:
         self.requests.append(request)
         status, text = self.respond(request)
         body = HTTPResponse(io.BytesIO(text.encode()), preload_content=False)
-        return AWSResponse(request.url, status, {}, body)
+        return AWSResponse(request.url, status, self.headers, body)
 
     def reject(self, status: int, code: str) -> None:
         self.respond = lambda _request: (status, f"<Error><Code>{code}</Code></Error>")
@@ -127,3 +130,26 @@ def test_a_source_of_expired_credentials(
     with pytest.raises(BackupError, match="the credentials have expired; renew"):
         store().names()
     assert transport.requests == []
+
+
+@pytest.mark.parametrize("has_hidden_manifest", [False, True])
+def test_a_backup_whose_manifest_was_deleted_by_mistake_keeps_its_versions(
+    transport: Transport, has_hidden_manifest: bool
+) -> None:
+    name = new_name(1, 1000.0, 1)
+    keys = [f"{name}.db.zst", *([f"{name}.json"] if has_hidden_manifest else [])]
+
+    def respond(request: Any) -> tuple[int, str]:
+        query = parse_qs(urlsplit(request.url).query, keep_blank_values=True)
+        entries = [f"<Contents><Key>{keys[0]}</Key></Contents>"] if "list-type" in query else []
+        entries += (
+            f"<Version><Key>{key}</Key><VersionId>1</VersionId></Version>"
+            for key in keys
+            if "versions" in query and key.startswith(query["prefix"][0])
+        )
+        return 200, f"<Result>{''.join(entries)}</Result>"
+
+    transport.respond, transport.headers = respond, {"x-amz-delete-marker": "true"}
+    open_destination("s3://backups").remove_incomplete(cluster_id=1, before=2000.0)
+    deleted = [urlsplit(each.url).query for each in transport.requests if each.method == "DELETE"]
+    assert deleted == ([""] if has_hidden_manifest else ["", "versionId=1"])
