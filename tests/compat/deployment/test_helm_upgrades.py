@@ -301,6 +301,16 @@ def test_a_node_port_can_be_chosen_after_one_was_allocated(installation: Install
     assert {each["protocol"]: each["nodePort"] for each in ports} == {"TCP": 30020, "UDP": 30020}
 
 
+def test_kubectl_apply_returns_to_an_earlier_dns_port(port: int, tmp_path: Path) -> None:
+    release = Release(port, "kubectl", tmp_path)
+    for number in (53, 5353, 53):
+        release.apply_without_hooks(dns(port=number))
+        release.run_dns_jobs()
+        ports = release.get("services", "kvstore-dns")["spec"]["ports"]
+        assert {each["protocol"]: each["port"] for each in ports} == {"TCP": number, "UDP": number}
+    release.delete_without_hooks(dns())
+
+
 @pytest.mark.parametrize("earlier", [{}, ENABLED_APIS], ids=["defaults", "APIs"])
 def test_an_upgrade_of_the_previous_release_equals_a_new_installation(
     installation: Installation, earlier: Values, tmp_path: Path

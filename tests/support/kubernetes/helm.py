@@ -137,6 +137,10 @@ class Release:
         resources = render(values, *self._flags)
         self._kubectl("apply", [each for each in resources if not _hook_events(each)])
 
+    def delete_without_hooks(self, values: dict[str, Any]) -> None:
+        """Removes what `apply_without_hooks` has created."""
+        self._kubectl("delete", render(values, *self._flags), "--ignore-not-found")
+
     def _kubectl(self, verb: str, resources: list[Any], *flags: str) -> None:
         cache = f"--cache-dir={self.directory / 'kubectl'}"
         command = [require("kubectl"), verb, "--filename=-", cache, *self._flags, *flags]
@@ -163,7 +167,8 @@ class Release:
             else:
                 conditions, status = ("FailureTarget", "Failed"), {"failed": 1}
             status["conditions"] = [{"type": each, "status": "True"} for each in conditions]
-            self.set_status("jobs", name, "batch", startTime=now, **status)
+            if self.api.request("GET", self.path("jobs", name, "batch"))[0] != 404:
+                self.set_status("jobs", name, "batch", startTime=now, **status)
         return "" if succeeded else (self.directory / f"{name}.log").read_text()
 
     def bootstrap_job(self) -> Any:

@@ -4,11 +4,16 @@ DNS uses one port number for TCP and UDP. A client-side patch identifies ports b
 it applies the changes of both to the first. And when a Service first needs node ports, Kubernetes
 gives both protocols the same one only if the Service is new.
 
+The Job's name depends on the ports. Helm deletes the Job when they change, but `kubectl apply` does
+not, so a return to earlier ports would find their Job completed. A Job that kubectl has created
+therefore deletes itself, and runs after every `kubectl apply`.
+
 Argument: a JSON object with the `namespace` and `name` of the Service, and its desired `spec`.
 """
 
 import asyncio
 import json
+import os
 import sys
 from typing import Any
 
@@ -17,6 +22,8 @@ from kvstore.agent.kubernetes.access import load_access
 from kvstore.agent.kubernetes.api import Api
 
 FIELD_MANAGER = "kvstore-dns-ports"
+KUBECTL_MANAGERS = {"kubectl-client-side-apply", "kubectl"}
+"""The field managers of `kubectl apply`, without and with --server-side."""
 
 
 async def set_ports(api: Api, path: str, spec: dict[str, Any]) -> None:
@@ -37,8 +44,14 @@ async def set_ports(api: Api, path: str, spec: dict[str, Any]) -> None:
 
 async def main(namespace: str, name: str, spec: dict[str, Any]) -> None:
     api = Api(load_access("", ""))
+    job_path = f"/apis/batch/v1/namespaces/{namespace}/jobs/{os.environ['JOB_NAME']}"
     try:
+        # The Role allows this only to the latest Job, so an earlier one cannot restore its ports.
+        job = await api.request("GET", job_path)
         await set_ports(api, f"/api/v1/namespaces/{namespace}/services/{name}", spec)
+        managers = {each["manager"] for each in job["metadata"].get("managedFields", [])}
+        if managers & KUBECTL_MANAGERS:
+            await api.request("DELETE", f"{job_path}?propagationPolicy=Background")
     except SourceError as error:
         sys.exit(f"cannot set the ports of the Service {name}: {error}; the Job will retry")
     finally:

@@ -3,6 +3,7 @@ A Job that runs a script with access to the Kubernetes API, and its service acco
   component  at most four characters, so that the Job's name has at most 63
   script     a file of the chart, which receives `settings` as JSON in its only argument
   rules      the rules of the Job's Role
+  ownVerbs   optional: what the Job may do with itself. Its name is then in the variable JOB_NAME.
   hook       optional: the Helm events at which the Job runs. Its permissions are then removed when it has succeeded.
 */}}
 {{- define "kvstore.apiJob" -}}
@@ -19,6 +20,12 @@ A Job that runs a script with access to the Kubernetes API, and its service acco
 {{- end }}
 {{- $metadata := include "kvstore.metadata" (list $root $suffix (dict "annotations" $accessAnnotations)) }}
 {{- $spec := include "kvstore.apiJobSpec" . }}
+{{- $jobSuffix := printf "%s-%.5s" $suffix (sha256sum $spec) }}
+{{- $rules := $job.rules }}
+{{- with $job.ownVerbs }}
+{{- $name := print (include "kvstore.name" $root) $jobSuffix }}
+{{- $rules = append $rules (dict "apiGroups" (list "batch") "resources" (list "jobs") "resourceNames" (list $name) "verbs" .) }}
+{{- end }}
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -29,7 +36,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   {{- $metadata | nindent 2 }}
-rules: {{ toJson $job.rules }}
+rules: {{ toJson $rules }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -43,7 +50,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   {{- $extra := dict "labels" (dict "app.kubernetes.io/component" $job.component) "annotations" $jobAnnotations }}
-  {{- include "kvstore.metadata" (list $root (printf "%s-%.5s" $suffix (sha256sum $spec)) $extra) | nindent 2 }}
+  {{- include "kvstore.metadata" (list $root $jobSuffix $extra) | nindent 2 }}
 spec:
   {{- $spec | nindent 2 }}
 {{- end }}
@@ -70,6 +77,9 @@ template:
         {{- include "kvstore.container" $root | nindent 8 }}
         command: [python3, -c, {{ $root.Files.Get $job.script | toJson }}]
         args: [{{ toJson $job.settings | toJson }}]
+        {{- if $job.ownVerbs }}
+        env: [{name: JOB_NAME, valueFrom: {fieldRef: {fieldPath: "metadata.labels['job-name']"}}}]
+        {{- end }}
         resources:
           requests: {cpu: 50m, memory: 128Mi}
           limits: {memory: 256Mi}

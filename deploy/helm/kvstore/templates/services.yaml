@@ -44,6 +44,7 @@ all members have been replaced.
   "script" "files/set_dns_ports.py"
   "settings" (dict "namespace" $.Release.Namespace "name" $name "spec" $spec)
   "rules" (list (dict "apiGroups" (list "") "resources" (list "services") "resourceNames" (list $name) "verbs" (list "get" "update")))
+  "ownVerbs" (list "get" "delete")
 )) }}
 {{- end }}
 {{- end }}
