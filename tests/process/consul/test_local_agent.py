@@ -408,7 +408,6 @@ def test_events_are_filtered_and_responses_are_relayed(site):
     assert local.headers.get_all("Content-Type") == ["text/plain; charset=utf-8"]
 
 
-@pytest.mark.nightly
 def test_responses_have_the_headers_of_a_member(site):
     site.secure()
     site.write("agent", acl={"tokens": {"agent": site.member.token}})
@@ -436,6 +435,7 @@ def test_responses_have_the_headers_of_a_member(site):
     assert "warning" in headers(site.local, "PUT", "acl/policy", policy)[1]
 
 
+@pytest.mark.nightly
 def test_changes_during_an_outage_outlast_a_restart_without_acls(site):
     local, server = site.local, site.cluster.servers[0]
     agent = site.start()
