@@ -1,6 +1,6 @@
 """Parses the agent's YAML configuration file. Errors include the line and the field.
 
-The schema is documented in docs/how-to/agent.md.
+The schema is documented in docs/reference/agent.md.
 """
 
 from __future__ import annotations

@@ -76,7 +76,7 @@ class Procedure(NamedTuple):
 
 def read_page() -> Procedure:
     page = (ROOT / "docs/how-to/migrate-from-consul-or-eureka.md").read_text()
-    section = page.partition("## From Consul")[2].partition("### Nodes and checks")[0]
+    section = page.partition("## From Consul")[2].partition("### Backup jobs")[0]
     blocks = re.findall(r"(?s)```\w+\n(.*?)```", section)
     return Procedure(*(textwrap.dedent(each).strip() for each in blocks))
 

@@ -10,7 +10,7 @@ from kvstore.agent.exits import EXIT_MEANINGS
 from tests.support.agent_config import parse_config
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
-PAGE = (DOCS / "how-to/agent.md").read_text()
+PAGE = (DOCS / "reference/agent.md").read_text()
 
 
 def test_exit_codes() -> None:
@@ -25,6 +25,11 @@ def test_example_file_parses() -> None:
     payment, db = parse_config(text).services
     assert [check.title for check in payment.checks] == ["ready", "tcp", "grpc", "cmd", "ttl"]
     assert (db.service, db.address) == ("db", "10.0.1.9")
+
+
+def test_guide_example_parses() -> None:
+    text = (DOCS / "how-to/agent.md").read_text().split("```yaml\n")[1].split("```")[0]
+    assert [each.service for each in parse_config(text).services] == ["web", "db"]
 
 
 def test_labels_of_containers() -> None:
