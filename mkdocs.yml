@@ -77,6 +77,7 @@ nav:
           - how-to/point-in-time-restore.md
           - how-to/scheduled-backups.md
           - how-to/disaster-recovery.md
+          - how-to/migrate-from-etcd.md
           - how-to/monitoring.md
           - how-to/doctor.md
           - how-to/tracing.md
@@ -112,9 +113,21 @@ nav:
           - reference/commands.md
           - reference/config.md
           - reference/flags.md
+      - Operations:
+          - reference/membership.md
+          - reference/storage.md
+          - reference/backups.md
+          - reference/restored-keys.md
+          - reference/metrics.md
+          - reference/doctor-checks.md
+          - reference/helm-chart.md
+      - Security:
+          - reference/access-control.md
+          - reference/audit-events.md
       - Python:
           - reference/python-client.md
           - reference/recipes.md
+          - reference/python-resolver.md
       - Python API:
           - reference/api/client.md
           - reference/api/async-client.md
@@ -136,6 +149,10 @@ nav:
           - Server errors: reference/api/errors.md
       - Service discovery:
           - reference/service-registry.md
+          - reference/agent.md
+          - reference/consul-agent.md
+          - reference/templates.md
+          - reference/imports.md
       - Protocols:
           - reference/http-api.md
           - reference/etcd-json-api.md
@@ -147,7 +164,10 @@ nav:
           - reference/zookeeper-api.md
       - Service mesh and gateway:
           - reference/mesh-resources.md
+          - reference/mesh-security.md
+          - reference/sidecars.md
           - reference/gateway.md
+          - reference/gateway-quotas.md
           - reference/gateway-api.md
           - reference/gateway-status.md
       - Guarantees and limits:
