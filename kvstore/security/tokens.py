@@ -43,14 +43,14 @@ def index_of(token: str) -> int | None:
     return None
 
 
-def session_of(token: str) -> str | None:
-    """Returns the ID under which a logout is recorded, or None for a long-lived token.
+def session_of(token: str) -> bytes:
+    """Returns the ID under which a logout is recorded, or b"" for a long-lived token.
 
     It is the hash of a simple token's letters, or of a JWT without its signature, because a
     signature can have several valid forms.
     """
     identity, dot, _ = token.rpartition(".")
-    return digest_of(identity).hex() if dot else None
+    return digest_of(identity) if dot else b""
 
 
 class TokenRecord[T]:
@@ -88,6 +88,11 @@ class Tokens[T]:
         self.sweep()
         now_s, user_tokens = self._clock(), self._by_user.setdefault(user, {})
         self._by_digest[digest] = user_tokens[digest] = TokenRecord(digest, index, holder, now_s)
+
+    def holder_of(self, session: bytes) -> T | None:
+        """Returns the holder of a session's token, even if it has expired, or None."""
+        record = self._by_digest.get(session)
+        return None if record is None else record.holder
 
     def discard(self, user: str, session: str) -> None:
         """Discards the token of a session that has been ended, if this table has it."""

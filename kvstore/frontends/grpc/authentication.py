@@ -151,7 +151,7 @@ class Authenticator:
         for login in logins:
             if login.index > self._stale_index:
                 method = AuthMethod.TOKEN if login.is_by_token else AuthMethod.LOGIN
-                holder = Principal(method, login.user, login.at)
+                holder = Principal(method, login.user, login.at, session=login.digest)
                 self._tokens.add(login.user, login.digest, login.index, holder)
         if auth.logouts is not self.auth.logouts:
             self._last = None
@@ -251,10 +251,20 @@ class Authenticator:
         """
         if self.signed is None:
             return token
-        claims, letters = self.signed.read(token), new_letters()
-        holder = Principal(AuthMethod.LOGIN, claims.user, claims.revision)
-        self._tokens.add(claims.user, digest_of(letters), 0, holder)
+        claims = self.signed.read(token)
+        return self.log_in_locally(Principal(AuthMethod.LOGIN, claims.user, claims.revision))
+
+    def log_in_locally(self, verified: Principal) -> str:
+        """Returns a simple token that needs no log entry, and that only this member accepts."""
+        letters = new_letters()
+        digest = digest_of(letters)
+        holder = Principal(verified.method, verified.user, verified.at, session=digest)
+        self._tokens.add(holder.user, digest, 0, holder)
         return f"{letters}.0"
+
+    def holder_of_session(self, session: bytes) -> Principal | None:
+        """Returns the principal of a simple token that this member remembers, or None."""
+        return self._tokens.holder_of(session)
 
     def _from_certificate(self, source: CredentialSource) -> Principal | None:
         # A gateway's certificate identifies the gateway, not its clients.
@@ -284,7 +294,8 @@ class Authenticator:
             return None
         verified = self._verified.get(token)
         if verified is None or verified[1] <= time.time():
-            if session_of(token) in self.auth.logouts:
+            session = session_of(token)
+            if session.hex() in self.auth.logouts:
                 return None
             try:
                 claims = self.signed.read(token)
@@ -293,7 +304,8 @@ class Authenticator:
                 return None
             if len(self._verified) >= _CACHE_SIZE:
                 self._verified.clear()
-            verified = Principal(AuthMethod.SIGNED, claims.user, claims.revision), claims.expires_s
+            holder = Principal(AuthMethod.SIGNED, claims.user, claims.revision, session=session)
+            verified = holder, claims.expires_s
             self._verified[token] = verified
         if verified[0].at > self.auth.revision and not caught_up:
             raise LoginNotAppliedError

@@ -42,7 +42,7 @@ _pack: Final = msgpack.Packer().pack
 class Principal:
     """An authenticated identity."""
 
-    __slots__ = ("at", "method", "needs", "packed", "scope", "user")
+    __slots__ = ("at", "method", "needs", "packed", "scope", "session", "user")
 
     def __init__(
         self,
@@ -52,6 +52,7 @@ class Principal:
         needs: tuple[tuple[str, bytes, int], ...] = (),
         scope: tuple[tuple[bytes, bytes], ...] = (),
         packed: bytes = b"",
+        session: bytes = b"",
     ) -> None:
         self.method = method
         self.user = user
@@ -65,6 +66,8 @@ class Principal:
             packed = _HEAD.pack(0, method, at, len(name))[1:] + name
         self.packed = packed
         """The serialized principal, which follows the command kind in a log entry."""
+        self.session = session
+        """Identifies the login token, if any, so that a logout ends its streams. Not serialized."""
 
     def __repr__(self) -> str:
         return f"Principal({self.method.name}, {self.user!r}, {self.at})"

@@ -274,7 +274,7 @@ class AuthState:
         """Returns the permissions for an established watch, whose credential was already verified.
 
         Only the user's current permissions apply. A later user with the same name grants none, and
-        neither does a revoked long-lived token.
+        neither does a revoked long-lived token or a session that has been ended.
         """
         if principal is None or principal.method in (AuthMethod.MEMBER, AuthMethod.ACL):
             return self.permissions(principal)
@@ -282,6 +282,8 @@ class AuthState:
         if user is None:
             return UNKNOWN
         if principal.method is AuthMethod.TOKEN and self._is_revoked(principal):
+            return REVOKED
+        if principal.session and principal.session.hex() in self.logouts:
             return REVOKED
         by_revision = principal.method in (AuthMethod.LOGIN, AuthMethod.SIGNED)
         return (

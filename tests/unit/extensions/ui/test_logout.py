@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import cast
 
 import msgpack
 import pytest
 
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.errors import EtcdError
 from kvstore.extensions.ui.request import BASE
+from kvstore.frontends.grpc.call import BidiMethod
+from kvstore.frontends.grpc.in_process import CallerInfo, InProcessCalls
+from kvstore.pb.rpc_pb2 import WatchRequest, WatchResponse
 from kvstore.store.statemachine.auth import logouts
 from kvstore.store.statemachine.auth.changes import AuthChange, apply_change, change_payload
 from kvstore.store.statemachine.auth.state import EMPTY, AuthState
@@ -40,6 +46,11 @@ async def until_status(opened: Frontends, headers: dict[str, str], expected: int
         return {each.status for each in responses} == {expected}
 
     await until_async(holds, f"status {expected}")
+
+
+async def stop_member(opened: Frontends, name: str) -> None:
+    await opened.world.registries.pop(name).stop()
+    await opened.world.nodes.by_name[name].stop()
 
 
 async def add_alice(opened: Frontends) -> Users:
@@ -90,11 +101,74 @@ async def test_logout_without_a_quorum_says_so_and_deletes_the_cookie(tmp_path: 
     async with site(tmp_path, "a", "b") as opened:
         await add_alice(opened)
         cookie = await log_in(opened, "alice")
-        await opened.world.registries.pop("b").stop()
-        await opened.world.nodes.by_name["b"].stop()
+        await stop_member(opened, "b")
         response = await opened.request("POST", f"{BASE}/logout", headers=cookie)
         assert (response.status, json.loads(response.body)["error"]) == (503, "session_not_ended")
         assert "Max-Age=0" in response.headers["Set-Cookie"]
+
+
+@on_loop
+async def test_logout_through_a_member_that_has_forgotten_the_token(tmp_path: Path) -> None:
+    async with site(tmp_path, "a", "b", "c") as opened:
+        await add_alice(opened)
+        cookie = await log_in(opened, "alice")
+        await until_status(opened, cookie, 200)
+        await opened.restart("c")
+        response = await opened.request("POST", f"{BASE}/logout", member="c", headers=cookie)
+        assert response.status == 200
+        await until_status(opened, cookie, 401)
+
+
+@on_loop
+async def test_logout_of_a_token_that_only_an_absent_member_may_know(tmp_path: Path) -> None:
+    async def log_out(headers: dict[str, str]) -> int:
+        return (await opened.request("POST", f"{BASE}/logout", headers=headers)).status
+
+    async with site(tmp_path, "a", "b", "c") as opened:
+        await add_alice(opened)
+        cookie, unknown = await log_in(opened, "alice"), {"Authorization": "Bearer unknown.1"}
+        assert (await log_out(unknown), await log_out(cookie)) == (200, 200)
+        assert len(opened.world.registries["a"].member.users.state.logouts) == 1
+        await stop_member(opened, "c")
+        assert (await log_out(unknown), await log_out(cookie)) == (503, 200)
+
+
+@pytest.mark.parametrize("kind", token_kinds.KINDS)
+@on_loop
+async def test_logout_ends_the_watches_of_its_session(tmp_path: Path, kind: str) -> None:
+    async def watch(cookie: dict[str, str]) -> asyncio.Task[None]:
+        async def requests() -> AsyncIterator[bytes]:
+            yield WatchRequest(create_request={"key": b"a/1"}).SerializeToString()
+
+        table, responses = opened.apis["a"].table, asyncio.Queue[bytes]()
+        method = cast("BidiMethod", table.get("/etcdserverpb.Watch/Watch"))
+        caller = CallerInfo({"token": cookie["Cookie"].partition("=")[2]}, "", None)
+        session = InProcessCalls(table).session(method, requests(), caller, responses.put)
+        task = asyncio.create_task(session)
+        assert not WatchResponse.FromString(await responses.get()).canceled
+        return task
+
+    async with site(tmp_path, logins=token_kinds.logins(kind=kind)) as opened:
+        users = await add_alice(opened)
+        password = await users.token("alice", kind) if kind == "long-lived" else "alice"
+        cookie = await log_in(opened, password)
+        ended, other = await watch(cookie), await watch(await log_in(opened, password))
+        await opened.request("POST", f"{BASE}/logout", headers=cookie)
+        with pytest.raises(EtcdError, match="invalid auth token"):
+            await asyncio.wait_for(ended, 5)
+        assert not other.done()
+        await cancel_and_wait(other)
+
+
+@on_loop
+async def test_long_lived_token_opens_the_cluster_view_without_a_quorum(tmp_path: Path) -> None:
+    async with site(tmp_path, "a", "b") as opened:
+        users = await add_alice(opened)
+        secret = await users.token("alice", "long-lived")
+        await stop_member(opened, "b")
+        cookie = await log_in(opened, secret)
+        assert secret not in cookie["Cookie"]
+        assert (await opened.get(f"{BASE}/cluster", headers=cookie)).status == 200
 
 
 def test_logouts_are_limited_and_deleted_after_their_tokens_expire() -> None:
