@@ -27,6 +27,7 @@ Commands (KEY, END and VALUE may contain escapes such as \\x00; END "\\0" means 
   auth enable|disable | user add|delete|password NAME | user grant|revoke NAME ROLE
   role add|delete NAME | role allow NAME read|write|readwrite KEY [END] | role forbid NAME KEY [END]
   token create NAME USER | token revoke NAME | login USER [AUTH_REVISION]
+  token_login USER TOKEN | logout SESSION USER EXPIRY_MS NOW_MS
   as USER[@AUTH_REVISION] COMMAND (USER "member" is the member itself) | users
 """
 
@@ -567,7 +568,18 @@ class Script:
 
     def _do_login(self, name: str, at: str = "") -> Iterator[str]:
         at = at or str(self.bench.machine.auth.revision)
-        result = self.bench.apply(login_payload(name, b"digest", int(at)), CommandKind.LOGIN)
+        yield from self._login(CommandKind.LOGIN, name, int(at))
+
+    def _do_token_login(self, name: str, token: str) -> Iterator[str]:
+        fingerprint = int.from_bytes(token.encode().ljust(8)[:8])
+        yield from self._login(CommandKind.TOKEN_LOGIN, name, fingerprint)
+
+    def _do_logout(self, session: str, name: str, expires_ms: str, now_ms: str) -> Iterator[str]:
+        request = msgpack.packb([session, name, int(expires_ms), int(now_ms)])
+        yield from self._auth(AuthChange.LOG_OUT, request)
+
+    def _login(self, kind: CommandKind, name: str, at: int) -> Iterator[str]:
+        result = self.bench.apply(login_payload(name, b"digest", at), kind)
         assert self.bench.last is not None
         yield f"error {result.error}" if result.error else str(self.bench.last.logins[0])
 
@@ -582,6 +594,8 @@ class Script:
                 yield f"  {_text(key)} {_text(end)} {kind}"
         for token in sorted(auth.tokens.values()):
             yield f"token {token.name} of {token.user}"
+        for logout in sorted(auth.logouts.values()):
+            yield f"logout {logout.session} of {logout.user} until {logout.expires_ms}"
 
     def _do_members(self) -> Iterator[str]:
         for member in sorted(self.bench.machine.members.values()):
