@@ -26,6 +26,7 @@ from kvstore.client.call import Unary
 from kvstore.extensions.config import output
 from kvstore.extensions.config.files import directory, formats
 from kvstore.extensions.config.limits import FILE_BYTES_MAX
+from kvstore.extensions.config.version_json import version_json
 from kvstore.model.user_keys import as_directory
 
 _DIFFERENT: Final = 1
@@ -201,13 +202,13 @@ def history(session: Session, /, prefix: str | None) -> None:
         rows = [[name, *output.version_row(each)] for name, each in latest.items()]
         table = TableView(("prefix", *output.VERSION_HEADINGS), rows)
         as_json = [
-            {"prefix": output.name_json(name), **output.version_json(each)}
+            {"prefix": output.name_json(name), **version_json(each)}
             for name, each in latest.items()
         ]
     else:
         versions = _call(session, operations.history(as_bytes(prefix)))
         table = TableView(output.VERSION_HEADINGS, [output.version_row(each) for each in versions])
-        as_json = [output.version_json(each) for each in versions]
+        as_json = [version_json(each) for each in versions]
     notes = () if table.rows else ("There is no history; `kvstore config apply` records one.",)
     print_result(session, as_json, table, *notes)
 
@@ -220,7 +221,7 @@ def show(session: Session, /, prefix: str, version: int | None) -> None:
     """Show what VERSION of PREFIX has changed, by default the latest."""
     record, changes = _call(session, operations.show(as_bytes(prefix), version))
     if session.output_format == "json":
-        show_json({"version": output.version_json(record), "changes": output.changes_json(changes)})
+        show_json({"version": version_json(record), "changes": output.changes_json(changes)})
         return
     number, time, revision, author, *_ = output.version_row(record)
     heading = f"Version {number} by {author} at {time} (revision {revision})"

@@ -14,6 +14,7 @@ from kvstore.base.timestamps import format_time
 from kvstore.cli.service_output.columns import DIM, Cell
 from kvstore.client.config import Change, Result, Version
 from kvstore.extensions.config.files.document_writer import binary_json, text_of
+from kvstore.extensions.config.version_json import version_json
 
 _COLORS: Final = {"+": "32", "-": "31", "~": "33", "@": DIM}
 _COMPARED_LINES_MAX: Final = 5_000
@@ -97,12 +98,6 @@ def version_row(version: Version) -> list[Cell | str]:
         _counts(version.added, version.modified, version.deleted),
         version.message.partition("\n")[0],
     ]
-
-
-def version_json(version: Version) -> dict[str, Any]:
-    fields = version._asdict()
-    fields["time"] = format_time(fields.pop("time_ms"))
-    return fields
 
 
 def changes_json(changes: Iterable[Change]) -> list[dict[str, Any]]:

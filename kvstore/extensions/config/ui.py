@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from kvstore.base.timestamps import format_time
+from kvstore.extensions.config.version_json import version_json
 from kvstore.extensions.ui.keys import key_json
 from kvstore.extensions.ui.request import ApiRequest, ApiRoute, HandlerGroup, Param
 from kvstore.extensions.ui.response import json_list, json_text, respond, respond_json
@@ -63,34 +63,20 @@ class ConfigHandlers(HandlerGroup):
         """GET /config/versions"""
         request = pb.ListVersionsRequest(prefix=req.key("prefix"))
         response = await self._calls.call(_SERVICE + "ListVersions", request, req.caller)
-        return respond({"versions": [_version_json(each) for each in response.versions]})
+        return respond({"versions": [version_json(each) for each in response.versions]})
 
     async def config_changes(self, req: ApiRequest) -> Response:
         """GET /config/changes"""
         request = pb.GetVersionRequest(prefix=req.key("prefix"), number=req.number("version"))
         response = await self._calls.call(_SERVICE + "GetVersion", request, req.caller)
         page = response.changes[req.number("offset") : req.number("offset") + req.number("limit")]
-        version = json_text(_version_json(response.version))
+        version = json_text(version_json(response.version))
         changes = await json_list(page, _change_json)
         return respond_json(f'{{"version":{version},"changes":{changes}}}'.encode())
 
 
 def _prefix_json(entry: pb.ListPrefixesResponse.Prefix) -> dict[str, Any]:
-    return {**key_json(entry.prefix), "latest": _version_json(entry.latest)}
-
-
-def _version_json(version: pb.Version) -> dict[str, Any]:
-    return {
-        "number": version.number,
-        "revision": version.revision,
-        "time": format_time(version.time_ms),
-        "author": version.author,
-        "is_authenticated": version.is_authenticated,
-        "message": version.message,
-        "added": version.added,
-        "modified": version.modified,
-        "deleted": version.deleted,
-    }
+    return {**key_json(entry.prefix), "latest": version_json(entry.latest)}
 
 
 def _change_json(change: pb.Change) -> dict[str, Any]:
