@@ -129,7 +129,7 @@ class AsyncKV:
         )
 
     async def range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
-        """Performs a linearizable range read."""
+        """Performs a range read, which is linearizable unless the request says otherwise."""
         return await self._request(
             lambda done: self._member.kv.range(request, done, self._call), rpc_pb2.RangeResponse()
         )
@@ -143,10 +143,14 @@ class AsyncKV:
         """Like `scan`, for the keys with a prefix."""
         return self.scan(prefix, prefix_end(prefix), page)
 
-    async def scan(self, start: bytes, end: bytes, page: int) -> AsyncIterator[kv_pb2.KeyValue]:
+    async def scan(
+        self, start: bytes, end: bytes, page: int, *, serializable: bool = False
+    ) -> AsyncIterator[kv_pb2.KeyValue]:
         """Yields all keys in a range, reading `page` keys at a time. Each page is read at its
         own revision."""
-        request = rpc_pb2.RangeRequest(key=start, range_end=end, limit=page)
+        request = rpc_pb2.RangeRequest(
+            key=start, range_end=end, limit=page, serializable=serializable
+        )
         while True:
             response = await self.range(request)
             for each in response.kvs:

@@ -55,7 +55,7 @@ from kvstore.frontends.grpc.keys import AsyncKV, delete_op, exists, prefix_end, 
 from kvstore.frontends.grpc.service import RpcService, rpc
 from kvstore.model.names import ValidationError
 from kvstore.pb import gateway_pb2 as pb
-from kvstore.pb import kv_pb2, rpc_pb2
+from kvstore.pb import rpc_pb2
 from kvstore.security.tokens import digest_of, new_secret
 
 OVERLAP_MAX_MS: Final = 365 * 86_400_000
@@ -301,13 +301,13 @@ class GatewayService(RpcService):
         with suppress(EtcdError, TimeoutError):
             async with asyncio.timeout(_FLUSH_TIMEOUT_S):
                 await self._write_usage()
+        await self._store.linearize()  # once, instead of a round trip to the leader for each day
         response = pb.GetUsageResponse()
         now_ms = self._member.wall_ms()
         for day in (day_of(now_ms - back * DAY_MS) for back in range(days)):
-            usage_prefix = usage_key(day, client)
-            async for kv in (
-                _single_key(keys, usage_prefix) if client else keys.scan_prefix(usage_prefix, _PAGE)
-            ):
+            start = usage_key(day, client)
+            end = b"" if client else prefix_end(start)
+            async for kv in keys.scan(start, end, _PAGE, serializable=True):
                 for each in counted(kv.key, kv.value, by_hour=request.by_hour):
                     if len(response.usage) >= _ROWS_MAX:
                         response.more = True
@@ -489,9 +489,3 @@ async def _decoded[T](
             problems[kv.key.decode(errors="replace")] = str(error)
         else:
             yield value
-
-
-async def _single_key(keys: AsyncKV, key: bytes) -> AsyncIterator[kv_pb2.KeyValue]:
-    """Yields one key if it exists."""
-    if (kv := await keys.get(key)) is not None:
-        yield kv
