@@ -15,10 +15,14 @@ import pytest
 import yaml
 
 from kvstore import __version__
+from kvstore.base.timestamps import format_time
 from kvstore.client import config
+from kvstore.errors import DISK_SPACE_LOW
+from kvstore.extensions.ui import limits
+from kvstore.extensions.ui.peer_methods import STATS_METHOD
 from kvstore.frontends.grpc.in_process import CallerInfo
 from kvstore.model.instances import Status
-from kvstore.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
+from kvstore.pb.rpc_pb2 import CompactionRequest, LeaseGrantRequest, PutRequest
 from kvstore.registry.usage.quotas import Subject, SubjectKind, set_quotas
 from kvstore.store.member.users import MEMBER
 from kvstore.store.statemachine import CommandKind
@@ -196,6 +200,51 @@ async def test_restored_instance_that_is_down(tmp_path: Path) -> None:
             await until_text(tab, "at least every 600 s", ".facts")
             await tab.run("location.hash = '#/services/payment?at=2020-01-01T00:00:00Z'")
             await until_text(tab, "this time cannot be shown")
+
+
+@in_real_time("drives a browser")
+async def test_past_of_an_instance_that_is_older_than_the_history(tmp_path: Path) -> None:
+    require("chromium")
+    async with site(tmp_path) as frontends:
+        registry = await frontends.world.leader()
+        node = registry.member
+        await register(node, instance := payment(1, ttl_s=600))
+        cut, trimmed_ms = node.revision.to_bytes(8) + bytes(8), node.wall_ms()
+        await asyncio.sleep(0.02)
+        await register(node, payment(2, ttl_s=600))
+        retained_ms = node.wall_ms()
+        await asyncio.sleep(0.02)
+        await registry.service.override(instance.name, Status.DRAINING)
+        await node.write_async(CommandKind.TRIM_JOURNAL, cut)
+        request = CompactionRequest(revision=node.revision, physical=True)
+        await node.write_async(CommandKind.COMPACT, request.SerializeToString())
+        path = "services/payment?instance=payment-1&at="
+        async with open_ui(frontends, path + format_time(retained_ms)) as tab:
+            await until_text(tab, "1 of 2 instances was routable, and 1 is unknown", ".title")
+            await until_text(tab, "is no longer retained", ".verdict")
+            await tab.run(f"location.hash = '#/{path}{format_time(trimmed_ms)}'")
+            await until_text(tab, "this time cannot be shown")
+
+
+@in_real_time("drives a browser")
+async def test_connected_member_that_is_not_healthy(tmp_path: Path) -> None:
+    require("chromium")
+    async with site(tmp_path, "a", "b", "c") as frontends, open_ui(frontends, "cluster") as tab:
+        await until_text(tab, "All 3 members are healthy", ".headline.well")
+        member = frontends.world.registries["b"].member
+        healthy = await member.peer_rpc.call(member.member_id, STATS_METHOD, None)
+
+        async def hang(_request: object) -> None:
+            await asyncio.sleep(2 * limits.STATS_TIMEOUT_S)
+
+        async def lack_space(_request: object) -> dict[str, Any]:
+            return {**healthy, "problems": [DISK_SPACE_LOW.message]}
+
+        member.cluster.register_rpc(STATS_METHOD, hang)
+        await until_text(tab, "b is not responding", ".headline.warning")
+        await until_text(tab, "one more failure would lose quorum", ".headline")
+        member.cluster.register_rpc(STATS_METHOD, lack_space)
+        await until_text(tab, "b has a problem", ".headline.warning")
 
 
 SEEN = """new MutationObserver(() => {

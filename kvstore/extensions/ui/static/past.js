@@ -80,12 +80,20 @@ const state = (ms, instance, reason, event) => ({
   ms, instance, reason, event, status: instance.status, isGone: GONE.has(event),
 });
 
+const BLANK = {
+  status: "UNKNOWN", routable: false, address: "", ports: {}, tags: [], metadata: {},
+};
+
+/** Stands for an instance that was registered, but whose state the history no longer has. */
+export const unknownInstance = (id) => ({
+  ...BLANK, id, isUnknown: true, reason: { text: "its state at that time is no longer retained" },
+});
+
 /** Normalizes a history event. Old events may have only the instance's name. */
 export const event = (data) => ({
   ...data,
   ms: millis(data.time),
-  instance: { status: "UNKNOWN", routable: false, address: "", ports: {}, tags: [], metadata: {},
-    ...data.instance },
+  instance: { ...BLANK, ...data.instance },
 });
 
 /** Returns one SVG path per status for a stacked area chart in a 1000 by 100 box. */

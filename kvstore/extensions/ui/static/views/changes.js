@@ -6,8 +6,8 @@ import { amended } from "../where.js";
 import { clock, fullTime } from "../words.js";
 
 /** `10.0.0.7:8080`. */
-export const target = (each) =>
-  `${each.address.includes(":") ? `[${each.address}]` : each.address}:${each.port}`;
+export const target = ({ address, port }) =>
+  address && `${address.includes(":") ? `[${address}]` : address}:${port}`;
 
 /** The labels of the reasons that the history reports only as updates. */
 const LABELS = { released: "restored", overridden: "taken out of service" };

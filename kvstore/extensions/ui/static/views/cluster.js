@@ -32,20 +32,32 @@ export function cluster(page) {
 
 const isUnreachable = (member) => !member.connected && !member.answers;
 
+/** Returns what is wrong with a member, or "". One that hangs stays connected for a while. */
+const troubleOf = (member) => (isUnreachable(member) ? "is unreachable"
+  : !member.answers ? "is not responding"
+  : member.problems?.length ? "has a problem"
+  : member.lag > MAX_LAG ? "is lagging"
+  : "");
+
 function head({ members, alarms }) {
   const unreachable = members.filter(isUnreachable);
+  const silent = members.filter((each) => !each.answers);
+  const troubled = members.filter(troubleOf);
   const leader = members.find((each) => each.leader);
+  // An alarm is a problem of every member.
   const heading = !leader ? "No leader: writes are unavailable"
     : unreachable.length === 1 ? `${unreachable[0].name} is unreachable`
     : unreachable.length ? `${count(unreachable.length, "member")} are unreachable`
     : alarms.length ? count(alarms.length, "alarm")
+    : troubled.length === 1 ? `${troubled[0].name} ${troubleOf(troubled[0])}`
+    : troubled.length ? `${count(troubled.length, "member")} are not healthy`
     : members.length === 1 ? "The member is healthy" : `All ${members.length} members are healthy`;
-  const state = !leader ? "critical" : unreachable.length || alarms.length ? "warning" : "well";
+  const state = !leader ? "critical" : troubled.length || alarms.length ? "warning" : "well";
   const voters = members.filter((each) => !each.learner).length;
-  const spare = Math.floor((voters - 1) / 2) - unreachable.filter((each) => !each.learner).length;
+  const spare = Math.floor((voters - 1) / 2) - silent.filter((each) => !each.learner).length;
   return headline(state, heading,
     leader && members.length > 1 && h("p", { class: "subtitle" }, spare > 0
-      ? `can tolerate the failure of ${count(spare, unreachable.length ? "more member" : "member")}`
+      ? `can tolerate the failure of ${count(spare, silent.length ? "more member" : "member")}`
       : "one more failure would lose quorum"));
 }
 
@@ -64,11 +76,12 @@ function backup({ age_seconds: age, interval_seconds: interval, revision, last_e
 function member(each, { members }) {
   const role = each.leader ? "leader" : each.learner ? "learner" : "follower";
   const responds = each.answers;
-  const state = isUnreachable(each) ? "s-DOWN" : each.lag > MAX_LAG ? "s-DRAINING" : "s-UP";
+  const state = isUnreachable(each) ? "s-DOWN" : troubleOf(each) ? "s-DRAINING" : "s-UP";
   const lag = each.lag ? count(each.lag, "entry", "entries") : "none";
   return h("li", { class: `panel ${each.leader ? "leads" : ""}`, key: each.id },
     h("header", {}, h("h2", {}, each.name || each.id),
-      h("span", { class: `badge ${state}` }, isUnreachable(each) ? "unreachable" : role)),
+      h("span", { class: `badge ${state}` },
+        isUnreachable(each) ? "unreachable" : responds ? role : "not responding")),
     responds &&
       (each.requests.length ? curves(each) : h("p", { class: "curves empty" }, "Measuring…")),
     responds && disk(each),

@@ -38,7 +38,7 @@ export function instancePanel(page, { id, instance, then, at, past, setStatus })
       page.overview?.may_write && actions(instance, setStatus),
       h("ul", { class: "rules" }, details.why.findings.map(finding)),
     ]),
-    details && [checks(details), facts(details)],
+    details && !details.isUnknown && [checks(details), facts(details)],
     events.length > 0 && [
       h("h3", {}, "Changes"),
       h("ol", { class: "changes" }, events.slice(0, 30).map(change)),
@@ -53,10 +53,11 @@ const lastChange = ({ reason, changed_at: time }) =>
   `Last change at ${clock(millis(time))}: ${reasonText(reason) || "registered"}`;
 
 function pastVerdict(state, at) {
-  const { routable, reason } = state.instance;
+  const { routable, reason, isUnknown } = state.instance;
+  const verdict = isUnknown ? "Unknown" : routable ? "Routable" : "Not routable";
   const why = state.reason?.text || reason?.text;
   return h("p", { class: `verdict ${routable ? "in" : "out"}` },
-    `${routable ? "Routable" : "Not routable"} at ${clock(at)}`, why && `: ${why}`,
+    `${verdict} at ${clock(at)}`, why && `: ${why}`,
     state.event && ` (since ${clock(state.ms)})`);
 }
 

@@ -3,7 +3,7 @@
 import { pages, path, request } from "../api.js";
 import { h } from "../dom.js";
 import { icon } from "../icons.js";
-import { Past, event } from "../past.js";
+import { Past, event, unknownInstance } from "../past.js";
 import { Rows } from "../rows.js";
 import { badge, inWords, statusWord, tone } from "../status.js";
 import { amend, amended, here, link } from "../where.js";
@@ -68,13 +68,10 @@ export function service(page, parts) {
       const all = [...past.events, ...events.filter((each) => !known.has(idOf(each)))];
       return { ...loaded, past: new Past(past.from, loaded.beginning, all) };
     }
-    // If the response was truncated, start the timeline at its first event.
-    const first = response.more ? events[0].ms : from;
-    // Before the retained history, only the instances that have not changed since are known.
-    const beginning = first >= millis(response.kept_since)
-      ? (await get({ at: iso(first) })).instances
-      : [...present.data?.instances.values() ?? []]
-        .filter((each) => millis(each.changed_at) < first);
+    // The timeline covers only the time for which all events are known.
+    const first = response.more ? events[0].ms : Math.max(from, millis(response.kept_since) || 0);
+    const { instances, unknown } = await get({ at: iso(first) });
+    const beginning = [...instances, ...unknown.map(unknownInstance)];
     return { rangeMs, beginning, past: new Past(first, beginning, events) };
   }
 
@@ -126,7 +123,7 @@ export function service(page, parts) {
     return h("div", { class: "service", style: { "--at": strip.position(past) } },
       h("header", { class: "title" },
         h("h1", {}, name, namespace !== "default" && h("small", {}, namespace)),
-        h("p", { class: routable ? "" : "critical" }, verdict(rowData.length, routable, then, at))),
+        h("p", { class: routable ? "" : "critical" }, verdict(rowData, routable, then, at))),
       summary?.guard && selfPreservation(summary),
       h("section", { class: "past", "aria-label": "Timeline" },
         show(history, () => strip.draw(past, inWords(counted(rowData))))),
@@ -179,14 +176,20 @@ function counted(rowData) {
   return counts;
 }
 
-function verdict(total, routable, then, at) {
+function verdict(rowData, routable, then, at) {
+  const total = rowData.length;
+  const unknown = rowData.filter((each) => each.isUnknown).length;
   const isNow = then === null;
   const [singular, plural] = isNow ? ["is", "are"] : ["was", "were"];
   const verb = routable === 1 ? singular : plural;
   const message = total === 0 ? `no instances ${plural} registered`
+    : unknown === total ? `the state of ${count(total, "instance")} is unknown`
     : routable < total ? `${routable || "none"} of ${count(total, "instance")} ${verb} routable`
     : `${total === 1 ? "the only instance" : `all ${total} instances`} ${verb} routable`;
-  return isNow ? message[0].toUpperCase() + message.slice(1) : `At ${clock(at)}, ${message}`;
+  if (isNow) return message[0].toUpperCase() + message.slice(1);
+  const doubt = 0 < unknown && unknown < total
+    ? `, and ${unknown} ${unknown === 1 ? "is" : "are"} unknown` : "";
+  return `At ${clock(at)}, ${message}${doubt}`;
 }
 
 const beforeHistory = (past) =>
