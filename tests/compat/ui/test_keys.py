@@ -208,6 +208,54 @@ async def test_logout_ends_the_session_of_another_window(tmp_path: Path) -> None
             expect_statuses(tab, 401)
 
 
+SWITCH_USER = """(async (user) => {
+  Object.defineProperty(document, "hidden", { value: true, configurable: true });
+  document.dispatchEvent(new Event("visibilitychange"));
+  const headers = { "Content-Type": "application/json" };
+  const post = (path, body) => fetch(path, { method: "POST", headers, body: JSON.stringify(body) });
+  await post("api/v1/logout", {});
+  await post("api/v1/login", { user, password: user });
+  delete document.hidden;
+  document.dispatchEvent(new Event("visibilitychange"));
+})"""
+"""A script that does what another tab of the same browser can do while this one is hidden."""
+
+
+@pytest.mark.parametrize("typed", ["", "!"])
+@in_real_time("drives a browser")
+async def test_hidden_tab_does_not_show_its_editor_to_the_next_user(
+    tmp_path: Path, typed: str
+) -> None:
+    async with site(tmp_path) as frontends:
+        await put((await frontends.world.leader()).member, b"a", b"private")
+        users = Users(frontends)
+        await users.add("bob", b"b/")
+        await users.enable()
+        async with open_ui(frontends, "keys/a") as tab:
+            await log_in(tab, "root")
+            await tab.click("[aria-label=Edit]")
+            await tab.click("textarea")
+            await tab.type(typed)
+            await tab.run(f"{SWITCH_USER}('bob')")
+            await until_text(tab, "Log in as root" if typed else "Permission denied")
+            await tab.until(f"!{DRAFT}")
+            if typed:
+                await log_in(tab, "root")
+                await tab.until(f"{DRAFT} == 'private!'")
+            expect_statuses(tab, 401, 403)
+
+
+@in_real_time("drives a browser")
+async def test_link_with_needless_escapes_follows_its_key(tmp_path: Path) -> None:
+    async with site(tmp_path) as frontends:
+        node = (await frontends.world.leader()).member
+        await put(node, b"~a/100%", b"old")
+        async with open_ui(frontends, "keys/%7e%61/100%") as tab:
+            await tab.until(f"{VALUE} == 'old'")
+            await put(node, b"~a/100%", b"new")
+            await tab.until(f"{VALUE} == 'new' && document.querySelector('.tree [aria-current]')")
+
+
 SLOW = """const { fetch, setTimeout } = window;
 let isSlow = false;
 window.setTimeout = (callback, ms) => setTimeout(callback, isSlow && ms === 10_000 ? 50 : ms);

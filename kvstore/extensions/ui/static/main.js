@@ -17,7 +17,7 @@ const NOTICE_MS = 4000;
 const BAD_NOTICE_MS = 10_000;
 
 const root = document.getElementById("page");
-const freshness = new Freshness(schedule);
+const freshness = new Freshness(onData);
 const dialog = new Dialog(schedule);
 
 /** The interface that views receive. */
@@ -35,6 +35,7 @@ let view = null;
 let code = null; // the resource that loads the view's code
 let shown = { identity: "", path: "", href: "" }; // the location that is on the screen
 let loginForm = null; // it replaces the view, which keeps its unsaved text
+let user = ""; // whose data and text the view holds
 let scheduled = false;
 let notice = null;
 let noticeTimer = 0;
@@ -78,13 +79,26 @@ function open(name) {
 
 // ---- the session --------------------------------------------------------------------------------
 
+/** Notices that another tab has replaced the cookie, which a hidden tab gets no rejection for. */
+function onData() {
+  const current = freshness.overview?.user ?? user;
+  const isReplaced = user !== "" && current !== "" && current !== user;
+  if (isReplaced && hasUnsavedText()) return requireLogin();
+  user = current;
+  if (isReplaced) reset();
+  schedule();
+}
+
 function requireLogin(message = "") {
   if (loginForm) return;
-  const author = hasUnsavedText() ? page.overview?.user ?? "" : null;
+  const author = hasUnsavedText() ? user : null;
   freshness.pause(true);
   loginForm = new LoginForm(page, { author, message }, (keepsText) => {
     loginForm = null;
-    if (!keepsText) reset();
+    if (!keepsText) {
+      user = "";
+      reset();
+    }
     freshness.resume();
     schedule();
   });

@@ -6,8 +6,7 @@ const escape = (char) => `%${char.charCodeAt(0).toString(16).toUpperCase().padSt
 export const encode = (text) => canonical(encodeURIComponent(text));
 
 /** Returns the canonical form of an already percent-encoded key. */
-export const canonical = (path) =>
-  path.replace(/%[0-9a-f]{2}/gi, (each) => each.toUpperCase()).replace(/[^%\w.~-]/g, escape);
+export const canonical = (path) => bytesOf(path).replace(/[^\w.~-]/g, escape);
 
 /** Decodes a key for display. Invalid UTF-8 stays encoded. */
 export function decode(path) {
@@ -20,7 +19,7 @@ export function decode(path) {
 
 /** Returns a string with one character for each byte of a key, which sorts as the store does. */
 export const bytesOf = (path) =>
-  path.replace(/%(..)/g, (_, digits) => String.fromCharCode(parseInt(digits, 16)));
+  path.replace(/%([0-9a-f]{2})/gi, (_, digits) => String.fromCharCode(parseInt(digits, 16)));
 
 /** Returns a link to a key, with its slashes unescaped for readability. */
 export const keyLink = (path, query) =>
