@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator, Sequence
 from random import Random
 from typing import Any, NamedTuple
+from urllib.parse import unquote
 
 from tests.support.mesh.checking_gateway import resource
 
@@ -120,8 +121,10 @@ class Host(NamedTuple):
         return re.sub("[^a-z0-9]+", "-", self.title.lower()) + ".test"
 
     def exposes(self, served: str, forwarded: str) -> bool:
-        is_respelled = served.lower().rstrip("/") == forwarded.split("?")[0].lower().rstrip("/")
-        if "redirect" in self.title and is_respelled and served != forwarded:
+        readings = {served, unquote(served)}  # Express reports its route's parameters escaped
+        folded = forwarded.split("?")[0].lower().rstrip("/")
+        is_respelled = folded in {each.lower().rstrip("/") for each in readings}
+        if "redirect" in self.title and is_respelled and forwarded not in readings:
             return True  # a redirect is no protection, and often leads to such a spelling
         if served.startswith("/static") and not re.search(self.rewritten, forwarded.split("?")[0]):
             return True
