@@ -26,6 +26,7 @@ from kvstore.base.parsing.go_values import (
 from kvstore.base.parsing.text_files import read_credential
 from kvstore.base.paths import exists
 from kvstore.model.checks.target_policy import Network, network
+from kvstore.registry.restored_leases import keeps_lease
 from kvstore.security.passwords import PASSWORD_MAX_BYTES
 from kvstore.security.settings import LoginConfig, TlsSettings
 from kvstore.security.signed_tokens import METHODS
@@ -324,6 +325,7 @@ def _member_config(settings: Settings, notes: list[str]) -> MemberConfig:
         learner_serves=settings.flag("learner-serves-clients"),
         learner_max_staleness_s=_learner_max_staleness_s(settings),
         force_new_cluster=settings.flag("force-new-cluster"),
+        keeps_lease=keeps_lease,
         unsafe_no_fsync=settings.flag("unsafe-no-fsync"),
     )
 

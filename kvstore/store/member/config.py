@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from kvstore.base.network.peer_policy import PeerPolicy
+from kvstore.pb.kv_pb2 import KeyValue
 from kvstore.store.member.limits import SNAPSHOT_MIN_WAL_BYTES
 from kvstore.store.storage.limits import SEGMENT_BYTES
 
@@ -70,4 +71,6 @@ class MemberConfig:
     learner_max_staleness_s: float = 0.0
     """The maximum age of the users and API keys that this member uses. 0 means no limit."""
     force_new_cluster: bool = False
+    keeps_lease: Callable[[KeyValue], bool] = lambda _pair: False
+    """Whether a key's lease can still be renewed after --force-new-cluster."""
     unsafe_no_fsync: bool = False

@@ -66,6 +66,9 @@ class CommandKind(IntEnum):
     METERED = 17
     """Another command together with a limit on its cost (see `cost.metered_payload`). Requires the
     feature `METERED_WRITES`."""
+    NEW_HISTORY = 18
+    """Starts a new history after --force-new-cluster (see `incarnation.new_history_payload`).
+    Requires the feature `INCARNATIONS`."""
     AS_USER = 20
     """Another command together with its principal, the identity of the client. See `encode_as`."""
     AUTH_CHANGE = 21

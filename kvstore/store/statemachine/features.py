@@ -41,8 +41,9 @@ HEALTH_RESERVE: Final = "health-reserve"
 """Health updates while the store is full: the RESERVE_BATCH command."""
 
 INCARNATIONS: Final = "incarnations"
-"""The commands JOIN_INCARNATION and ALLOW_SESSIONS, lost revisions and ended leases. Only
-`snapshot restore` enables it, in the state that all members of the new cluster start from."""
+"""The commands JOIN_INCARNATION, ALLOW_SESSIONS and NEW_HISTORY, lost revisions and ended leases.
+Only `snapshot restore` and --force-new-cluster enable it, in the state that all members of the new
+cluster start from."""
 
 LEASE_CHECKPOINTS: Final = "lease-checkpoints"
 """Remaining lease TTLs, which every leader must clear on renewal: the LEADER_CHECKPOINTS

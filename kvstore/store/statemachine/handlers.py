@@ -41,7 +41,7 @@ from kvstore.store.statemachine.command import (
     read_member_attributes,
 )
 from kvstore.store.statemachine.compaction.sweep import keeps_hash
-from kvstore.store.statemachine.incarnation import read_join
+from kvstore.store.statemachine.incarnation import Incarnation, read_join, read_new_history
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import JOURNAL_STEP_MAX_MS, REVISION_GAPS_PREFIX
 from kvstore.store.statemachine.meta import Compaction, put_member, save_compaction, save_correction
@@ -169,14 +169,31 @@ def _join_incarnation(pending: PendingState, payload: bytes) -> bytes:
     if not incarnation.id:
         incarnation = incarnation._replace(id=directory_id)
         if incarnation.must_exceed:
-            first_revision = incarnation.first_revision(pending.revision, time_us)
-            lost = (*incarnation.lost_revisions, (pending.revision, first_revision))
-            incarnation = incarnation._replace(lost_revisions=lost)
-            pending.jump_to(first_revision)
+            incarnation = _jump(pending, incarnation, time_us)
     directories = {member_id: directory_id, **incarnation.directories}
     incarnation = incarnation._replace(directories=directories)
     pending.state = pending.state._replace(incarnation=incarnation)
     return b""
+
+
+def _new_history(pending: PendingState, payload: bytes) -> bytes:
+    """Skips the revisions that lost members may have issued, ends leases and delays new ones."""
+    time_us, ending = read_new_history(payload)
+    incarnation = pending.state.incarnation
+    must_exceed = max(incarnation.must_exceed, pending.revision)
+    incarnation = incarnation._replace(must_exceed=must_exceed, delays_sessions=True)
+    leases.end(pending, ending)
+    incarnation = _jump(pending, incarnation, time_us)
+    pending.state = pending.state._replace(incarnation=incarnation)
+    return b""
+
+
+def _jump(pending: PendingState, incarnation: Incarnation, time_us: int) -> Incarnation:
+    """Advances to the first revision of a new history. Returns `incarnation` with the gap."""
+    first_revision = incarnation.first_revision(pending.revision, time_us)
+    lost = (*incarnation.lost_revisions, (pending.revision, first_revision))
+    pending.jump_to(first_revision)
+    return incarnation._replace(lost_revisions=lost)
 
 
 def _allow_sessions(pending: PendingState, _payload: bytes) -> bytes:
@@ -361,6 +378,7 @@ HANDLERS: Final[dict[int, Handler]] = {
     CommandKind.RAISE_REVISION: _raise_revision,
     CommandKind.JOIN_INCARNATION: _join_incarnation,
     CommandKind.ALLOW_SESSIONS: _allow_sessions,
+    CommandKind.NEW_HISTORY: _new_history,
     CommandKind.LEASE_GRANT: _lease_grant,
     CommandKind.LEASE_REVOKE: _lease_revoke,
     CommandKind.LEASE_EXPIRE: _lease_expire,

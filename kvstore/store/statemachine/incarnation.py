@@ -15,12 +15,15 @@ The revisions that the jump skips are *lost*: clients may have seen them in an e
 so reads and watches treat them as compacted. The history before them stays readable.
 
 `kvstore.store.member.membership.restored` proposes the entries.
+
+--force-new-cluster can lose writes too, so its revision jumps in the same way. It does not begin an
+incarnation, because only one member remains.
 """
 
 from __future__ import annotations
 
 import struct
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -36,6 +39,7 @@ JUMPED_REVISION_MIN: Final = 10**15
 
 _JOIN: Final = struct.Struct(">QQQ")
 _LOST: Final = struct.Struct(">qq")
+_NUMBER: Final = struct.Struct(">q")
 
 
 class RestoreIdentity(NamedTuple):
@@ -107,6 +111,19 @@ def read_join(payload: bytes) -> tuple[int, int, int]:
         raise CommandError(f"invalid request of {len(payload)} bytes to join an incarnation")
     member_id, directory_id, time_us = _JOIN.unpack(payload)
     return member_id, directory_id, time_us
+
+
+def new_history_payload(time_us: int, ending_leases: Sequence[int]) -> bytes:
+    """Encodes a NEW_HISTORY payload: the member's clock, and the IDs of the leases to end."""
+    return b"".join(map(_NUMBER.pack, (time_us, *ending_leases)))
+
+
+def read_new_history(payload: bytes) -> tuple[int, list[int]]:
+    """Decodes the output of `new_history_payload`."""
+    if not payload or len(payload) % _NUMBER.size:
+        raise CommandError(f"invalid request of {len(payload)} bytes to start a new history")
+    numbers = [number for (number,) in _NUMBER.iter_unpack(payload)]
+    return numbers[0], numbers[1:]
 
 
 def pack_incarnation(incarnation: Incarnation) -> bytes:

@@ -116,14 +116,22 @@ def put_lease(txn: WriteTxn, lease: Lease) -> None:
     txn.put(LEASES, lease_id(lease.id), record)
 
 
-def end_lease(txn: WriteTxn, lease: Lease) -> None:
-    """Ends a lease of a restored store.
+def as_ended(txn: ReadTxn, lease: Lease) -> Lease:
+    """Returns a lease as a new history leaves it: it expires, but cannot be renewed.
 
     A Consul session without a TTL would keep its locks forever, so it gets one.
     """
     if lease.ttl_s >= LEASE_TTL_MAX_S and has_session(txn, lease.id):
         lease = lease._replace(ttl_s=RESTORED_SESSION_TTL_S)
-    put_lease(txn, lease._replace(ended=True))
+    return lease._replace(ended=True)
+
+
+def end(pending: PendingState, numbers: list[int]) -> None:
+    """Ends leases (see `as_ended`). Skips leases that do not exist."""
+    for number in numbers:
+        lease = pending.lease(number)
+        if lease is not None:
+            _store(pending, as_ended(pending.txn, lease))
 
 
 def _store(pending: PendingState, lease: Lease) -> None:

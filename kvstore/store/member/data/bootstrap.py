@@ -294,7 +294,7 @@ async def _restart(
     if start.repair_term:
         await _pace_repair(config, files, await worker.run(files.was_forced))
     if config.force_new_cluster:
-        start = await forced_start(config, files, worker, network, wal, start, machine)
+        start = await forced_start(config, host, files, worker, network, wal, start, machine)
     await worker.run(lambda: _after_recovery(config, files, start))
     cluster_id, member_id = wal.identity.cluster_id, wal.identity.member_id
     seeds = tuple(machine.members.values())

@@ -16,6 +16,7 @@ from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.data.first_member import fetch_from_peer
 from kvstore.store.member.data.member_files import MemberFiles
 from kvstore.store.member.data.recovery import RaftStartState, force_single_member
+from kvstore.store.member.host import Host
 from kvstore.store.member.limits import (
     FORCED_ELECTIONS,
     FORCED_PEER_WAIT_S,
@@ -33,6 +34,7 @@ _LOG = logging.getLogger(__name__)
 
 async def forced_start(
     config: MemberConfig,
+    host: Host,
     files: MemberFiles,
     worker: Worker,
     network: PeerNetwork,
@@ -54,7 +56,8 @@ async def forced_start(
             "stays in their cluster. Remove the flag"
         )
     else:
-        start = await worker.run(lambda: force_single_member(wal, start, machine))
+        time_us = int(host.wall_s() * 1e6)
+        start = await worker.run(lambda: force_single_member(config, wal, start, machine, time_us))
         try:
             # A repair from an older snapshot would bring the removed members back.
             await worker.run(lambda: files.write_snapshot(wal.identity.cluster_id, awaited=True))

@@ -20,6 +20,7 @@ from errno import EDQUOT, ENOSPC
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.data.log_repair import how_to_free_space, repair_log
 from kvstore.store.member.data.member_files import MemberFiles, SnapshotFile, apply_entries
+from kvstore.store.member.data.new_history import new_history_commands
 from kvstore.store.member.data.repair_history import LOG
 from kvstore.store.member.data.startup_space import make_room_for_rebuild
 from kvstore.store.member.errors import DataDirUnusableError
@@ -326,13 +327,18 @@ def apply_log(machine: StateMachine, reader: LogReader, last: int) -> None:
         apply_entries(machine, entries)
 
 
-def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) -> RaftStartState:
+def force_single_member(
+    config: MemberConfig, wal: Wal, start: RaftStartState, machine: StateMachine, time_us: int
+) -> RaftStartState:
     """Makes this member the only member, keeping its whole log (--force-new-cluster).
 
     The commit index on disk lags by at least one write, and only the other members could determine
     what was committed, so every entry that may have been acknowledged is kept. All entries are
     applied first, to determine the membership. Entries that remove the other members are then
     appended and applied, before any of those members can connect.
+
+    Those members may have acknowledged later writes, so a new history starts at the time `time_us`.
+    Its entries precede the removals, up to which every start applies the log.
     """
     own_id = wal.identity.member_id
     assert start.unloaded is not None, "expected a recovered log"
@@ -353,8 +359,11 @@ def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) 
         for member_id in sorted(machine.members)
         if member_id != own_id
     ]
+    commands = _checkpoint_removal(machine, term)
+    if changes:
+        commands += new_history_commands(machine, config.keeps_lease, time_us)
     contents = [
-        *((EntryKind.NORMAL, data) for data in _checkpoint_removal(machine, term)),
+        *((EntryKind.NORMAL, encode(kind, _FORCED, payload)) for kind, payload in commands),
         *((EntryKind.CONF_CHANGE, change.encode()) for change in changes),
     ]
     appended = [Entry(index, term, *each) for index, each in enumerate(contents, start=last + 1)]
@@ -369,7 +378,7 @@ def force_single_member(wal: Wal, start: RaftStartState, machine: StateMachine) 
     return RaftStartState(hard_state, machine.conf_state(), base, appended, unloaded)
 
 
-def _checkpoint_removal(machine: StateMachine, term: int) -> list[bytes]:
+def _checkpoint_removal(machine: StateMachine, term: int) -> list[tuple[CommandKind, bytes]]:
     """Returns the commands that clear all lease checkpoints. The lost members may have confirmed
     renewals that this member's log lacks."""
     leases = [lease.id for lease in machine.leases.values() if lease.remaining_s]
@@ -378,7 +387,7 @@ def _checkpoint_removal(machine: StateMachine, term: int) -> list[bytes]:
         for at in range(0, len(leases), MAX_RENEWALS_PER_CALL)
         if LEASE_CHECKPOINTS in machine.features
     )
-    return [encode(CommandKind.LEADER_CHECKPOINTS, _FORCED, each) for each in payloads]
+    return [(CommandKind.LEADER_CHECKPOINTS, each) for each in payloads]
 
 
 def _last_as_member(wal: Wal, start: RaftStartState, own_id: int, commit: int) -> int:

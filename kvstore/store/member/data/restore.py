@@ -39,6 +39,7 @@ from kvstore.store.backup.unpacking import UnpackError, unpack
 from kvstore.store.member.config import MemberConfig
 from kvstore.store.member.data.bootstrap import initial_members
 from kvstore.store.member.data.member_files import MemberFiles
+from kvstore.store.member.data.new_history import ending_leases
 from kvstore.store.member.errors import StartupError
 from kvstore.store.member.host import OsHost
 from kvstore.store.member.membership.validator import cluster_id_of, member_id_of
@@ -47,11 +48,10 @@ from kvstore.store.statemachine.auth.records import check_key_in, delete_auth
 from kvstore.store.statemachine.features import INCARNATIONS
 from kvstore.store.statemachine.incarnation import JUMPED_REVISION_MIN
 from kvstore.store.statemachine.jobs import run
-from kvstore.store.statemachine.leases import end_lease
+from kvstore.store.statemachine.leases import as_ended, put_lease
 from kvstore.store.statemachine.membership import MemberRecord
 from kvstore.store.statemachine.meta import bump_revision, prepare_incarnation, put_member
 from kvstore.store.statemachine.tables import ALARMS, MEMBERS, REMOVED, REVISIONS
-from kvstore.store.statemachine.write_txn import Lease
 from kvstore.store.storage.backup import is_wrapped, unwrap, verify_hash
 from kvstore.store.storage.disk import OsDisk
 from kvstore.store.storage.errors import SnapshotCorruptError, StorageError
@@ -425,7 +425,7 @@ def _fill(
         )
     token = config.initial_cluster_token + _state_digest(content, cluster, changes)
     members = initial_members(cluster, token)
-    ending = [] if changes.continue_history else _ending_leases(machine, changes.keeps_lease)
+    ending = [] if changes.continue_history else ending_leases(machine, changes.keeps_lease)
     with closing(store.write()) as txn:
         _replace_members(txn, members)
         if not changes.users:
@@ -433,7 +433,7 @@ def _fill(
         if bump:
             bump_revision(txn, bump)
         for lease in ending:
-            end_lease(txn, lease)
+            put_lease(txn, as_ended(txn, lease))
         prepare_incarnation(txn, 0 if changes.continue_history else machine.revision + omitted)
         txn.commit()
     cluster_id = cluster_id_of(members)
@@ -491,18 +491,6 @@ def _state_digest(content: bytes, cluster: Mapping[str, Sequence[str]], changes:
     members = sorted((name, sorted(urls)) for name, urls in cluster.items())
     settings = [changes.bump_revision, changes.users, changes.continue_history]
     return hashlib.sha256(content + msgpack.packb([members, settings, INCARNATIONS])).hexdigest()
-
-
-def _ending_leases(machine: StateMachine, keeps_lease: Callable[[KeyValue], bool]) -> list[Lease]:
-    """Returns the leases that a new history ends."""
-    with machine.view() as view:
-
-        def continues(lease: Lease) -> bool:
-            keys = run(view.lease_keys(lease.id))
-            pairs = (KeyValue.FromString(view.previous(key, view.revision) or b"") for key in keys)
-            return bool(keys) and all(map(keeps_lease, pairs))
-
-        return [lease for lease in machine.leases.values() if not continues(lease)]
 
 
 def _replace_members(txn: WriteTxn, members: Mapping[int, MemberRecord]) -> None:

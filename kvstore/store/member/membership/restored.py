@@ -6,7 +6,8 @@ publish its client URLs or serve clients before that.
 A restore also ends the sessions of the former cluster. A lock that is in the backup stays until its
 lease expires, and its holder learns of that at its next renewal. A lock that was acquired after the
 backup is simply missing, although its holder is still working. Every lock needs a new session,
-however, so the cluster delays those until the former holders have had time to try a renewal.
+however, so the cluster delays those until the former holders have had time to try a renewal. The
+same applies after --force-new-cluster.
 """
 
 from __future__ import annotations
@@ -80,7 +81,7 @@ class RestoredStart:
         await poll_until(lambda: member.machine.applied_index, _POLL_S)
         if self.delays_sessions:
             _LOG.info(
-                "the cluster was restored from a backup and continues at revision %d; new leases "
+                "the cluster has started a new history and continues at revision %d; new leases "
                 "and sessions wait for up to %g s, so that the former holders of locks can stop",
                 member.revision,
                 SESSION_DELAY_S,

@@ -32,6 +32,7 @@ _MEMBER_COMMANDS: Final = frozenset(
         CommandKind.FEATURES,
         CommandKind.JOIN_INCARNATION,
         CommandKind.ALLOW_SESSIONS,
+        CommandKind.NEW_HISTORY,
         CommandKind.LOGIN,
         CommandKind.TOKEN_LOGIN,
         CommandKind.SET_CLOCK,

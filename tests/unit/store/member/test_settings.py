@@ -53,7 +53,7 @@ addresses."""
 IDENTITY_SETTINGS = {
     "name", "data_dir", "wal_dir", "listen_peer_urls", "advertise_peer_urls",
     "advertise_client_urls", "initial_cluster", "initial_cluster_state", "initial_cluster_token",
-    "force_new_cluster",
+    "force_new_cluster", "keeps_lease",
 }  # fmt: skip
 
 

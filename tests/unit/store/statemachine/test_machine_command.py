@@ -61,6 +61,7 @@ def test_command_kind_numbers_are_stable() -> None:
         ("JOIN_INCARNATION", 15),
         ("ALLOW_SESSIONS", 16),
         ("METERED", 17),
+        ("NEW_HISTORY", 18),
         ("AS_USER", 20),
         ("AUTH_CHANGE", 21),
         ("LOGIN", 22),

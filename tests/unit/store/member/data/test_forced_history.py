@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.errors import COMPACTED, EtcdError
 from kvstore.store.member.member import Member
+from kvstore.store.member.membership.restored import SESSION_DELAY_S
 from kvstore.store.peers.address import PeerRejectedError
 from kvstore.store.peers.dialer import Dialer, OutboundConnection
 from kvstore.store.peers.network import TcpNetwork
@@ -109,6 +111,64 @@ async def test_a_lagging_member_follows_a_leader_that_it_does_not_know(tmp_path:
         lagging = await nodes.start("a", nodes.urls(*"abcd"))
         await nodes.leader_of_all()
         assert (await get(lagging, b"k")).count == 1
+    finally:
+        await nodes.stop_all()
+
+
+@pytest.mark.parametrize("loses_snapshot", [False, True])
+@on_loop
+async def test_lost_writes_start_a_new_history(tmp_path: Path, loses_snapshot: bool) -> None:
+    nodes = Nodes(tmp_path, keeps_lease=lambda pair: pair.key == b"instance")
+    try:
+        leader, _, survivor = await nodes.start_all("a", "b", "c")
+        await nodes.have_lead(leader)
+        session, kept = await grant(leader, 600), await grant(leader, 600)
+        await put(leader, b"instance", lease=kept)
+        await survivor.linearize()
+        shared = survivor.revision
+        await nodes.by_name.pop("c").stop()
+        await put(leader, b"lock", lease=session)
+        lost = leader.revision
+        await nodes.stop_all()
+
+        survivor = await nodes.start("c", nodes.urls(*"abc"), force_new_cluster=True)
+        first = survivor.revision
+        if loses_snapshot:
+            newest = runtime_of(survivor).opened.files.snapshots()[0].path
+            await crash(survivor)
+            simulate_reboot(tmp_path / "c")
+            newest.unlink()
+            survivor = await nodes.start("c", nodes.urls(*"abc"))
+        assert survivor.revision == first > lost
+        await nodes.leader()
+        assert (await get(survivor, b"instance", revision=shared)).count == 1
+        with pytest.raises(EtcdError) as raised:
+            await get(survivor, b"lock", revision=lost)
+        assert raised.value == COMPACTED
+        assert [await keep_alive(survivor, each) for each in (session, kept)] == [0, 600]
+
+        added = await add(nodes, "x")
+        assert added.revision == first
+        for node in (survivor, added):
+            assert node.restored.delays_sessions
+        for node in (survivor, added):
+            async with asyncio.timeout(SESSION_DELAY_S + 5):
+                await node.restored.wait_for_sessions()
+    finally:
+        await nodes.stop_all()
+
+
+@on_loop
+async def test_the_only_member_continues_its_history(tmp_path: Path) -> None:
+    nodes = Nodes(tmp_path)
+    try:
+        (node,) = await nodes.start_all("a")
+        await put(node, b"lock", lease=(lease := await grant(node, 600)))
+        revision = node.revision
+        await nodes.stop_all()
+        await nodes.start("a", nodes.urls("a"), force_new_cluster=True)
+        node = await nodes.leader()
+        assert (node.revision, await keep_alive(node, lease)) == (revision, 600)
     finally:
         await nodes.stop_all()
 
