@@ -72,6 +72,12 @@ class StoreApi:
         """The revision before which the history has been discarded."""
         return self._member.machine.compact_revision
 
+    @property
+    def first_revision(self) -> int:
+        """The revision to which the last restore or --force-new-cluster jumped, or 0."""
+        lost_revisions = self._member.machine.incarnation.lost_revisions
+        return lost_revisions[-1][1] if lost_revisions else 0
+
     def linearize(self) -> Awaitable[None]:
         """Waits until this member's state has everything that was committed before this call."""
         return self._member.linearize()

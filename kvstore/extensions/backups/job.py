@@ -90,7 +90,12 @@ class BackupJobs:
 
     async def prune(self, verified: str) -> list[str]:
         """Deletes the backups that the one named `verified` replaces. Returns their names."""
-        deleted: list[str] = await self._run("prune", self._settings.timeout_s, verified=verified)
+        deleted: list[str] = await self._run(
+            "prune",
+            self._settings.timeout_s,
+            verified=verified,
+            first_revision=self._store.first_revision,
+        )
         return deleted
 
     async def check(self, read_s: float) -> dict[str, Any]:

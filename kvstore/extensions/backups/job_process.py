@@ -158,6 +158,7 @@ def _prune(destination: Destination, request: dict[str, Any], _: BufferedReader)
         verified,
         count=settings["retain_count"],
         age_s=settings["retain_age_s"],
+        first_revision=request.get("first_revision", 0),
     )
     errors = []
     for each in backups:

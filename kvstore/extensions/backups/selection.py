@@ -12,19 +12,25 @@ first, and one of these must hold:
   the source's last.
 - Both have the same peer URLs and took backups on the same host, without a reboot or a new
   container in between.
+
+A cluster that runs on a copy of the disks has both the ID and the lineage of its source. It shows
+only in that the revisions of successive backups go down.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from functools import partial
+from itertools import accumulate
+from operator import attrgetter
 from typing import Final
 
 from kvstore.extensions.backups.manifest import Manifest
 from kvstore.extensions.backups.objects import BackupError
 
 _MAX_SKEW_S: Final = 60.0
-"""How far a backup's time may be ahead of this host's clock."""
+"""How far a backup's time may be ahead of another host's clock."""
 _TAKEOVER_S: Final = 10.0
 """How late a backup can be even with a short interval, if the member whose turn it is fails."""
 
@@ -57,6 +63,7 @@ def of_one_cluster(
         if not _is_successor(newest, other):
             source, clone = (each[0].cluster_id for each in sorted((other, newest), key=_start))
             raise _choice_error(f"{problem}, and {clone:x} may be a clone of {source:x}", matching)
+    _reject_diverged(newest, location)
     return [each for each in misdated if each.cluster_id == newest[0].cluster_id] + newest
 
 
@@ -76,6 +83,19 @@ def latest_of(
             f"{location.rstrip('/')}/NAME"
         )
     return latest
+
+
+def _reject_diverged(backups: Sequence[Manifest], location: str) -> None:
+    """Raises BackupError if one cluster ID's scheduled backups are not from a single history."""
+    scheduled = [each for each in backups if each.lineage and not each.manual]
+    highest = accumulate(scheduled, partial(max, key=attrgetter("revision")))
+    for earlier, later in zip(highest, scheduled, strict=True):
+        if earlier.revision > later.revision and earlier.time + _MAX_SKEW_S < later.time:
+            raise BackupError(
+                f"cannot choose a backup: {later.name} is newer than {earlier.name}, which has a "
+                "higher revision; a cluster on a copy of the disks also takes backups, or a clock "
+                f"was wrong; name the backup, as in {location.rstrip('/')}/NAME"
+            )
 
 
 def _misdated(backups: Sequence[Manifest]) -> list[Manifest]:

@@ -327,6 +327,14 @@ def test_a_clone_is_not_a_successor(backups, is_successor) -> None:
     assert latest_of(backups, 1, "d").cluster_id == 1
 
 
+@pytest.mark.parametrize("select", [latest_of, of_one_cluster])
+def test_the_backups_of_a_copy_of_the_disks_are_not_selected(select) -> None:
+    first, second = (hourly(1, hours, revision=5000 + int(hours)) for hours in (1.5, 2.5))
+    with pytest.raises(BackupError, match=r"1@2 is newer than 1@1\.5, which has a higher revision"):
+        select([hourly(1, 1), first, hourly(1, 2), second], None, "d")
+    assert select([first, hourly(1, 2, manual=True), second], None, "d")
+
+
 def test_a_backup_from_the_future_is_the_latest_only_until_the_next_one() -> None:
     first, future, third = hourly(1, 1), hourly(1, 2, time=time.time() + 86400), hourly(1, 3)
     assert latest_of([first, future], None, "d") == future

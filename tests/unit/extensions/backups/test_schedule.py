@@ -86,6 +86,17 @@ def test_shorter_interval_does_not_delay_expiry():
     assert [each.revision for each in expired(backups, backups[-1], count=0, age_s=300)] == [2, 1]
 
 
+def test_a_busier_copy_of_the_disks_spares_the_recent_backups_of_its_source():
+    source = [backup(n, 100.0 * n) for n in range(1, 6)]
+    copy = [backup(1000 + n, 100.0 * n + 50) for n in range(1, 6)]
+    assert expired([*source, *copy], copy[-1], count=4, age_s=0) == [copy[0], *source[2::-1]]
+
+
+def test_retention_spares_the_backups_of_an_earlier_history():
+    backups = [backup(revision, float(revision)) for revision in (1, 2, 1000, 1001)]
+    assert expired(backups, backups[-1], count=1, age_s=0, first_revision=1000) == [backups[2]]
+
+
 def test_retention_deletes_only_predecessors():
     verified, skewed = backup(50, 1000.0), backup(40, 9999.0)
     others = [
