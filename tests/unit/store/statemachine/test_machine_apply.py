@@ -108,7 +108,7 @@ def test_unknown_command_kind_is_fatal(bench: Bench) -> None:
     assert bench.machine.applied_index == 0
 
 
-_INTERNAL_KINDS = (7, 9, 10, 12, 13, 15, 16, 20, 21, 22, 23, 24, 40, 41, 60)
+_INTERNAL_KINDS = (7, 9, 10, 12, 13, 15, 16, 18, 20, 21, 22, 23, 24, 40, 41, 60)
 """The kinds whose payload is not a client request."""
 
 
