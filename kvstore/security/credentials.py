@@ -3,7 +3,7 @@
 Every new connection stats the files and triggers a reload if one has changed. If a new certificate
 is unusable, the error is logged and the previous certificate stays in use, because operators
 replace the certificate and key one at a time. The CA bundle and CRL control access, so all new
-connections are rejected while either is unusable.
+connections are rejected while either is unusable. A new CRL also applies to open connections.
 
 With `--auto-tls`, the server generates a self-signed certificate, which provides encryption but no
 authentication.
@@ -26,6 +26,7 @@ from kvstore.base.network.tls_contexts import key_file, new_context
 from kvstore.base.tasks import shielded
 from kvstore.security.certificates import make_self_signed, pem, private_pem
 from kvstore.security.limits import EXPIRY_WARNING_DAYS, RETRY_S
+from kvstore.security.open_connections import OpenConnections
 from kvstore.security.pem_files import (
     BadFileError,
     LoadedKeyPair,
@@ -36,6 +37,7 @@ from kvstore.security.pem_files import (
     read_revoked,
 )
 from kvstore.security.settings import SelfSignedSettings, TlsSettings
+from kvstore.security.stream import TlsStream
 
 _LOG = logging.getLogger(__name__)
 
@@ -85,11 +87,13 @@ class Credentials:
         self._stamps: _FileStamps = ()
         self._tried_at = 0.0
         self._reload_task: asyncio.Task[None] | None = None
+        self._connections = OpenConnections()
 
     async def open(self) -> None:
         """Loads all files. Raises BadFileError if any is invalid."""
         self._stamps = self._stat_files()
         self.snapshot, _ = await asyncio.to_thread(self._read)
+        await self._connections.enforce(self.snapshot.revoked)
         self.log_expiry()
 
     async def current(self) -> TlsSnapshot:
@@ -109,6 +113,12 @@ class Credentials:
             raise BadFileError(self._fatal_error)
         assert self.snapshot is not None, "not opened"
         return self.snapshot
+
+    def enforce_revocation(self, stream: TlsStream) -> None:
+        """Raises ConnectionRejectedError if the remote certificate is revoked, and otherwise closes
+        the connection once it is."""
+        if self.settings.revoked:
+            self._connections.admit(stream)
 
     def _self_signed_expired(self) -> bool:
         """Returns whether an automatically generated certificate has expired and must be
@@ -150,6 +160,7 @@ class Credentials:
         try:
             self.snapshot, self.load_error = await asyncio.to_thread(self._read)
             self._fatal_error = ""
+            await self._connections.enforce(self.snapshot.revoked)
         except BadFileError as error:
             self.load_error = self._fatal_error = str(error)
         finally:

@@ -34,6 +34,9 @@ buffer of this size until the connection closes."""
 RETRY_S: Final = 1.0
 """The interval after which unusable files are reloaded even if they appear unchanged."""
 
+REVOCATION_CHECK_S: Final = 1.0
+"""The interval between checks for a changed revocation list."""
+
 FILE_BYTES_MAX: Final = 64 * 1024**2
 """The maximum size of a certificate, key or CRL file. A large CA's CRL can be several megabytes."""
 

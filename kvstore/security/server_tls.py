@@ -13,12 +13,12 @@ from prometheus_client.registry import Collector
 from kvstore.base.metrics import by_label
 from kvstore.base.network.name_lookups import connect_async
 from kvstore.security.credentials import Credentials
-from kvstore.security.handshake import ConnectionRejectedError, HandshakePool, HandshakeProtocol
+from kvstore.security.handshake import HandshakePool, HandshakeProtocol
 from kvstore.security.handshake_errors import describe_error
-from kvstore.security.limits import EXPIRY_CHECK_S
+from kvstore.security.limits import EXPIRY_CHECK_S, REVOCATION_CHECK_S
 from kvstore.security.pem_files import BadFileError
 from kvstore.security.settings import TlsSettings
-from kvstore.security.tls_acceptor import TlsAcceptor, TlsAcceptorShared, check_names, peer_chain
+from kvstore.security.tls_acceptor import TlsAcceptor, TlsAcceptorShared, check_names
 
 _UNIX_SERVER_NAME = "localhost"
 """The name that a server's certificate must match on a Unix socket."""
@@ -52,11 +52,7 @@ class TlsDialer:
             stream = await handshake.handshake(
                 snapshot.client_context, host=host or _UNIX_SERVER_NAME
             )
-            revoked = snapshot.revoked.find(peer_chain(stream.get_extra_info("ssl_object")))
-            if revoked:
-                raise ConnectionRejectedError(
-                    f"remote certificate was revoked (serial number {revoked})"
-                )
+            self._credentials.enforce_revocation(stream)
             settings = self._credentials.settings
             if not settings.calling_certificate:
                 # Members use one certificate as both client and server, so the same names are
@@ -115,6 +111,15 @@ class Security(Collector):
                 with contextlib.suppress(BadFileError):  # already logged
                     await credentials.current()
                 credentials.log_expiry()
+
+    async def follow_revocations(self) -> None:
+        """Reloads changed revocation lists even if nobody connects, until it is canceled."""
+        sides = [each for each in self._sides.values() if each.settings.revoked]
+        while sides:
+            await asyncio.sleep(REVOCATION_CHECK_S)
+            for credentials in sides:
+                with contextlib.suppress(BadFileError):  # already logged
+                    await credentials.current()
 
     def collect(self) -> Iterator[Metric]:
         """Yields the TLS metrics."""

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvstore.security import certificate_names
-from kvstore.security.credentials import Credentials, TlsSnapshot
+from kvstore.security.credentials import Credentials
 from kvstore.security.handshake import ConnectionRejectedError, HandshakePool, HandshakeProtocol
 from kvstore.security.handshake_errors import NO_TLS, describe_error
 from kvstore.security.limits import HANDSHAKE_TIMEOUT_S, HANDSHAKES_MAX, LOG_INTERVAL_S
@@ -29,14 +29,6 @@ _TOO_MANY = "too many concurrent handshakes; dropped the oldest"
 
 _HANDSHAKE = 0x16
 """The first byte of a TLS ClientHello. No HTTP, gRPC or peer frame starts with it."""
-
-
-def peer_chain(tls: ssl.SSLObject) -> list[bytes]:
-    """Returns the remote side's verified chain as DER, or just its leaf if that is unavailable."""
-    if chain := tls.get_verified_chain():
-        return chain
-    own = tls.getpeercert(binary_form=True)
-    return [] if own is None else [own]
 
 
 def check_names(certificate: Mapping[str, Any], settings: TlsSettings) -> None:
@@ -147,7 +139,7 @@ class TlsAcceptor:
                     return
                 snapshot = await self._credentials.current()
                 stream = await connection.handshake(snapshot.server_contexts[self._kind])
-                await self._verify_client(stream, snapshot)
+                await self._verify_client(stream)
         except (ssl.SSLError, BadFileError, ConnectionRejectedError) as error:
             self._shared.log_rejection(self._kind, _remote(connection), describe_error(error))
             # After a failed handshake, the client has been sent an alert and gets a moment to read
@@ -192,7 +184,7 @@ class TlsAcceptor:
         self._shared.log_rejection(self._kind, _remote(connection), NO_TLS)
         connection.reject(self._plaintext_response)
 
-    async def _verify_client(self, stream: TlsStream, snapshot: TlsSnapshot) -> None:
+    async def _verify_client(self, stream: TlsStream) -> None:
         """Raises ConnectionRejectedError if the client's verified certificate is not accepted
         here."""
         settings = self._credentials.settings
@@ -202,11 +194,7 @@ class TlsAcceptor:
         tls: ssl.SSLObject = stream.get_extra_info("ssl_object")
         if tls.session_reused and ssl.cert_time_to_seconds(certificate["notAfter"]) < time.time():
             raise ConnectionRejectedError("remote certificate of the resumed session has expired")
-        revoked = snapshot.revoked.find(peer_chain(tls))
-        if revoked:
-            raise ConnectionRejectedError(
-                f"remote certificate was revoked (serial number {revoked})"
-            )
+        self._credentials.enforce_revocation(stream)
         if certificate_names.is_service_certificate(certificate):
             raise ConnectionRejectedError(
                 "remote certificate is a mesh service identity, valid only between services; "

@@ -190,6 +190,9 @@ class _Server:
             await self._process.enter_async_context(
                 member.supervisor.running("certificate expiry", self._security.check_expiry_daily)
             )
+            await self._process.enter_async_context(
+                member.supervisor.running("revocation lists", self._security.follow_revocations)
+            )
         startup.record_crashes(config.member.data_dir)
         # Starting the member can take hours, so serve HTTP probes meanwhile.
         probed, tls = [*ports.http, *ports.metrics], self._tls_acceptor("http")

@@ -76,6 +76,34 @@ def issued(ca: CertificateAuthority, name: str) -> IssuedCertificate:
     return _issued.setdefault(name, ca.issue(name))
 
 
+def test_revocation_closes_open_connections(ca: CertificateAuthority, tmp_path: Path) -> None:
+    revoked, stolen = tmp_path / "revoked", ca.issue("carol")
+    revoked.write_bytes(ca.revoke())
+    cluster = make_cluster(tmp_path)
+    (server,) = cluster.servers
+    server.extra = https(server, ca, ca.issue("server"), f"--client-crl-file={revoked}")
+
+    def status(connection: http.client.HTTPSConnection) -> int:
+        try:
+            connection.request("GET", "/version")
+            response = connection.getresponse()
+            response.read()
+            return response.status
+        except OSError, http.client.HTTPException:
+            return 0
+
+    def open_with(certificate: IssuedCertificate) -> closing[http.client.HTTPSConnection]:
+        context = client_context(ca.file, certificate)
+        port = server.client_port
+        return closing(http.client.HTTPSConnection("127.0.0.1", port, timeout=30, context=context))
+
+    with cluster, open_with(stolen) as carol, open_with(issued(ca, "alice")) as alice:
+        assert (status(carol), status(alice)) == (200, 200)
+        revoked.write_bytes(ca.revoke(stolen))
+        until(lambda: status(carol) == 0, "the revoked certificate's connection is closed")
+        assert status(alice) == 200
+
+
 def test_every_client_port_requires_a_valid_certificate(
     secured: Server, ca: CertificateAuthority
 ) -> None:

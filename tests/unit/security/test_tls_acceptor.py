@@ -389,6 +389,56 @@ def test_revoking_intermediate_ca_revokes_its_certificates(
     wait_for_log(f"{below[1].certificate.serial_number:x}")
 
 
+def test_revoking_intermediate_ca_closes_open_and_resumed_connections(
+    step: TlsHarness, tmp_path: Path
+) -> None:
+    root = CertificateAuthority(tmp_path)
+    stolen = CertificateAuthority(tmp_path, "stolen", root)
+    revoked = tmp_path / "revoked"
+    revoked.write_bytes(root.revoke())
+    alice, bob = (client_context(root.file, each.issue("al")) for each in (root, stolen))
+
+    def greeted(context: ssl.SSLContext, session: ssl.SSLSession | None = None) -> ssl.SSLSocket:
+        raw = socket.create_connection(("127.0.0.1", port), timeout=20)
+        tls = context.wrap_socket(raw, server_hostname="127.0.0.1", session=session)
+        assert tls.recv(100) == b"hello al\n"
+        return tls
+
+    with (
+        step.open(settings_of(root, root.issue("server"), revoked=str(revoked))) as port,
+        greeted(alice) as kept,
+        greeted(bob) as first,
+        greeted(bob, first.session) as resumed,
+    ):
+        assert resumed.session_reused
+        revoked.write_bytes(root.revoke(stolen))
+        assert is_accepted(port, alice)  # reloads the list
+        assert is_closed(first)
+        assert is_closed(resumed)
+        kept.sendall(b"x")
+        assert kept.recv(1) == b"x"
+
+
+def test_revocation_closes_a_dialed_connection(
+    step: TlsHarness, ca: CertificateAuthority, own: IssuedCertificate, tmp_path: Path
+) -> None:
+    revoked = tmp_path / "revoked"
+    revoked.write_bytes(ca.revoke())
+    dialer = step.dialer(settings_of(ca, ca.issue("peer"), revoked=str(revoked)))
+    lost = threading.Event()
+
+    class Peer(asyncio.Protocol):
+        def connection_lost(self, _error: Exception | None) -> None:
+            lost.set()
+
+    with step.open(settings_of(ca, own), "peers") as port:
+        step.run(dialer.connect(Peer(), "127.0.0.1", port))
+        revoked.write_bytes(ca.revoke(own))
+        with pytest.raises(ConnectionError, match="was revoked"):
+            step.run(dialer.connect(asyncio.Protocol(), "127.0.0.1", port))
+        assert lost.wait(20)
+
+
 def test_data_received_during_address_lookup_is_not_lost(
     step: TlsHarness,
     ca: CertificateAuthority,
