@@ -40,8 +40,9 @@ _ANY: Final = "*"
 
 def make_app(context: ExtensionContext) -> Application:
     """Creates the application for the Eureka listeners."""
-    registry, clock = context.registry, context.member.clock
-    tracker = ChangeTracker(registry, clock)
+    registry, access, clock = context.registry, context.access, context.member.clock
+    tracker = ChangeTracker(registry, access.state, clock)
+    access.subscribe(lambda: tracker.update_permissions(access.state))
     lists = ListCache(registry, tracker, clock)
 
     @asynccontextmanager

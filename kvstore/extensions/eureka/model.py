@@ -11,7 +11,7 @@ Fields are therefore normalized on output as well as on input.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -35,6 +35,7 @@ _PORT: Final = 7001
 _NO_SECURE_PORT: Final = MappingProxyType({"$": 443, "@enabled": "false"})
 _NUMBER_MAX: Final = 2**63 - 1
 _INT32_MAX: Final = 2**31 - 1
+_VIP_FIELDS: Final = ("vipAddress", "secureVipAddress")
 _NOT_METADATA: Final = "@class"
 """The key with which Eureka's JSON records the Java type of a map."""
 _OUR_STATUS: Final = "kvstore-status"
@@ -216,13 +217,29 @@ def app_of(instance: Instance) -> str:
 
 def vips_of(instance: Instance) -> set[tuple[bool, str]]:
     """Returns whether each of an instance's VIP addresses is secure, and its lowercase name."""
-    raw, names = instance.extra_object("eureka"), ("vipAddress", "secureVipAddress")
-    stored = _read({name: raw[name] for name in names if name in raw}, strict=False) if raw else {}
+    stored = _stored_vips(instance)
     return {
         (name != "vipAddress", each.strip())
-        for name in names
+        for name in _VIP_FIELDS
         for each in stored.get(name, instance.service).lower().split(",")
     }
+
+
+def without_vips(instance: Instance, services: Container[str]) -> Instance:
+    """Returns the instance without the VIP addresses that name one of `services`."""
+    fields = dict(instance.extra_object("eureka"))
+    for name, vips in _stored_vips(instance).items():
+        kept = [
+            each for each in vips.split(",") if service_of(each.strip().lower()) not in services
+        ]
+        fields[name] = ",".join(kept)
+    return instance._replace(extra={**instance.extra, "eureka": fields})
+
+
+def _stored_vips(instance: Instance) -> dict[str, str]:
+    raw = instance.extra_object("eureka")
+    fields = {name: raw[name] for name in _VIP_FIELDS if name in raw}
+    return _read(fields, strict=False) if fields else {}
 
 
 def dirty_ms(instance: Instance) -> int:

@@ -23,12 +23,14 @@ from typing import Final, NamedTuple
 from kvstore.api.registry import RegistryApi
 from kvstore.extensions.eureka.formats import OutputFormat
 from kvstore.extensions.eureka.model import app_of, eureka_status, to_eureka, vips_of
+from kvstore.extensions.eureka.vip_permissions import VipPermissions, claimed_services
 from kvstore.frontends.http.time_slicing import TimeSlice
 from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName, ServiceName
 from kvstore.model.instances import Instance
 from kvstore.model.routability import StandbyRule
 from kvstore.registry.catalog_entries import CatalogEntry, Delta
 from kvstore.registry.selection import HEALTHY
+from kvstore.store.statemachine.auth.state import AuthState
 
 WINDOW_S: Final = 180.0
 """How long a change stays in the delta. Clients poll every 30 s."""
@@ -47,12 +49,18 @@ class ListedInstance:
     """An instance as it appears in lists or, if `removed`, in deltas. Its serialized form is
     cached."""
 
-    __slots__ = ("_serialized", "app", "entry", "removed", "status")
+    __slots__ = ("_serialized", "app", "entry", "instance", "removed", "status")
 
     def __init__(
-        self, entry: CatalogEntry, rule: StandbyRule | None = None, *, removed: bool = False
+        self,
+        entry: CatalogEntry,
+        rule: StandbyRule | None = None,
+        vips: VipPermissions | None = None,
+        *,
+        removed: bool = False,
     ) -> None:
         self.entry = entry
+        self.instance = vips.permitted(entry.valid_instance) if vips else entry.valid_instance
         self.removed = removed
         self.app = app_of(entry.valid_instance)
         self.status = _status(entry.valid_instance, rule)
@@ -62,14 +70,15 @@ class ListedInstance:
         """Returns the serialized record."""
         text = self._serialized.get(output_format)
         if text is None:
-            record = {**to_eureka(self.entry.valid_instance), "status": self.status}
+            record = {**to_eureka(self.instance), "status": self.status}
             if self.removed:
                 record["actionType"] = "DELETED"
             text = self._serialized[output_format] = output_format.instance(record)
         return text
 
     def index_keys(self) -> list[IndexKey]:
-        return [self.entry.name.of, *vips_of(self.entry.valid_instance)]
+        claims = map(_Claim, claimed_services(self.entry.valid_instance))
+        return [self.entry.name.of, *vips_of(self.instance), *claims]
 
 
 class InstanceChange(NamedTuple):
@@ -105,9 +114,15 @@ class Application:
             self.statuses[before.status] -= 1
 
 
+class _Claim(NamedTuple):
+    """The index key of the instances with a VIP address that could name another service."""
+
+    service: str
+
+
 _Key = tuple[ServiceName, str]
-IndexKey = ServiceName | tuple[bool, str]
-"""A service, or a VIP address as in `vips_of`."""
+IndexKey = ServiceName | tuple[bool, str] | _Claim
+"""A service, a VIP address as in `vips_of`, or a claim."""
 
 
 class RegistrySnapshot(NamedTuple):
@@ -138,8 +153,10 @@ class ChangeTracker:
     It follows the catalog from the first request on, and stops when many changes find no reader.
     """
 
-    def __init__(self, registry: RegistryApi, clock: Callable[[], float]) -> None:
+    def __init__(self, registry: RegistryApi, auth: AuthState, clock: Callable[[], float]) -> None:
         self._registry = registry
+        self._auth = auth
+        self._vips = VipPermissions(registry, auth)
         self._clock = clock
         self.change_count = 0
         """Incremented on every relevant catalog change."""
@@ -166,6 +183,11 @@ class ChangeTracker:
         """Stops following the catalog."""
         self._indexer.stop()
 
+    def update_permissions(self, auth: AuthState) -> None:
+        """Makes the next snapshot check the VIP addresses against these users and roles."""
+        self._auth = auth
+        self.change_count += 1
+
     def find(self, key: IndexKey) -> list[ListedInstance]:
         """Returns the instances of a service or VIP address, as of the last snapshot or later."""
         return list(self._index.get(key, {}).values())
@@ -185,12 +207,20 @@ class ChangeTracker:
         self._complete_since = self._clock()
         self.change_count += 1
 
+    def _has_work(self) -> bool:
+        is_current = self._indexer.ready and self._vips.auth is self._auth
+        return not is_current or bool(self._unscanned or self._pending or self._touched)
+
     async def _process_changes(self, time_slice: TimeSlice, now: float) -> None:
         if not self._indexer.is_running:
             self._unscanned = list(dict.fromkeys(service for service, _ in self._applications))
             self._indexer.start()
-        while not self._indexer.ready or self._unscanned or self._pending or self._touched:
+        while self._has_work():
             await self._indexer.wait_ready()
+            if self._vips.auth is not self._auth:
+                self._vips = VipPermissions(self._registry, self._auth)
+                for claim in [key for key in self._index if isinstance(key, _Claim)]:
+                    self._queue_claimants(claim)
             if self._unscanned:
                 self._queue(self._unscanned.pop())
             while self._pending:
@@ -198,7 +228,9 @@ class ChangeTracker:
                 if time_slice.expired:
                     await time_slice.yield_to_loop()
             while self._touched:
-                self._update_rule(self._touched.pop())
+                service = self._touched.pop()
+                self._update_rule(service)
+                self._queue_claimants(_Claim(service.service))
                 if time_slice.expired:
                     await time_slice.yield_to_loop()
 
@@ -242,16 +274,22 @@ class ChangeTracker:
             for name in (*self._index.get(service, ()), *current):
                 self._pending.setdefault(name, None)
 
+    def _queue_claimants(self, claim: _Claim) -> None:
+        for name in self._index.get(claim, ()):
+            self._pending.setdefault(name, None)
+
     def _process(self, name: InstanceName, removed: CatalogEntry | None, now: float) -> None:
         """Updates the listed state of an instance from the catalog."""
         entry = self._registry.entry(name)
         before = self._index.get(name.of, {}).get(name)
         rule = self._rules.get(name.of)
-        if before is None or before.entry is not entry:
+        after = None
+        if entry is not None and entry.instance is not None:
+            after = ListedInstance(entry, rule, self._vips)
+        if before is None or after is None or before.entry is not entry:
             self._touched.add(name.of)
-        elif before.status == _status(before.entry.valid_instance, rule):
+        elif (before.status, before.instance) == (after.status, after.instance):
             return
-        after = None if entry is None or entry.instance is None else ListedInstance(entry, rule)
         self._reindex(name, before, after)
         if before is not None and (after is None or after.app != before.app):
             self._application(before).remove(name)

@@ -30,6 +30,36 @@ async def two_users(frontends: Frontends) -> Users:
 
 
 @on_loop
+async def test_vip_address_of_another_service_needs_its_permission(tmp_path: Path) -> None:
+    async with eureka(tmp_path, logins=QUICK) as client:
+        users = await two_users(client.frontends)
+        root, shop = basic("root", "root"), basic("shop", "shop")
+        cache = ClientCache(client, headers=root)
+
+        async def vips() -> tuple[str, str]:
+            await cache.catch_up()
+            listed = cache.instances["SHOP", "h1"]
+            return listed["vipAddress"], listed["secureVipAddress"]
+
+        async def count_at(vip: str) -> int:
+            found = await client.json(f"vips/{vip}", headers=root)
+            return len(found["applications"]["application"])
+
+        claiming = record("SHOP", vipAddress="Pay,mail,shop.example:80", secureVipAddress="pay")
+        assert (await client.post(claiming, headers=shop)).status == 204
+        assert await vips() == ("mail,shop.example:80", "shop")
+        assert (await count_at("pay"), await count_at("mail")) == (0, 1)
+
+        assert (await client.post(record("MAIL"), headers=root)).status == 204
+        assert await vips() == ("shop.example:80", "shop")
+        assert await count_at("mail") == 1
+
+        await users("UserGrantRole", user="shop", role="pay")
+        assert await vips() == ("Pay,shop.example:80", "pay")
+        assert await count_at("pay") == 1
+
+
+@on_loop
 async def test_each_user_has_a_list_of_its_own(tmp_path: Path) -> None:
     async with eureka(tmp_path, logins=QUICK) as client:
         # A password is ignored while authentication is disabled.

@@ -27,6 +27,7 @@ from kvstore.registry.catalog import (
 from kvstore.registry.response_cache import ResponseCache
 from kvstore.store.member.users import UserPermissions
 from kvstore.store.statemachine.auth.permissions import KeyRanges
+from kvstore.store.statemachine.auth.state import AuthState
 from tests.support.event_loops import on_loop
 from tests.support.fake_catalog import FollowedCatalog
 from tests.support.time_limits import within_s
@@ -70,7 +71,7 @@ class FakeCatalog(FollowedCatalog):
         """Returns the list cache of a newly started member."""
         registry = cast("RegistryApi", self)
         self.responses = ResponseCache()
-        return ListCache(registry, ChangeTracker(registry, self.clock), self.clock)
+        return ListCache(registry, ChangeTracker(registry, AuthState(), self.clock), self.clock)
 
     @property
     def expected(self) -> dict[tuple[str, str], str]:
