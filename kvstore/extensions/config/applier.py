@@ -4,8 +4,8 @@ The transaction is conditional on the keys that it changes, and on the histories
 that overlap with its own. Two requests therefore never leave a mixture of their files. If a
 condition fails, the request is planned again.
 
-The member proposes the transaction itself, because its client may not write the history. It checks
-the client's permissions just before, and the quotas of keys apply as for the client.
+The member proposes the transaction itself, because its client may not write the history. The
+client's permissions are checked when it is applied, and the quotas of keys apply as for the client.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from kvstore.frontends.http.time_slicing import time_sliced
 from kvstore.model.user_keys import quoted
 from kvstore.pb import config_pb2 as pb
 from kvstore.pb.rpc_pb2 import Compare, TxnRequest
-from kvstore.store.statemachine.auth.principal import MEMBER_FOR_CLIENT, Principal
+from kvstore.store.statemachine.auth.principal import MEMBER_FOR_CLIENT, Principal, delegate_of
+from kvstore.store.statemachine.features import TEAMS
 
 if TYPE_CHECKING:
     from kvstore.api.context import ExtensionContext
@@ -112,9 +113,15 @@ class Applier:
         version = self._describe(plan, versions, default_message)
         txn = await self._transaction(plan, versions, version)
         self._permit()
-        version.revision = await self._store.transact(txn.SerializeToString(), MEMBER_FOR_CLIENT)
+        version.revision = await self._store.transact(txn.SerializeToString(), self._writer())
         result.version.CopyFrom(version)
         return result if version.revision else None
+
+    def _writer(self) -> Principal:
+        """Returns the transaction's principal. `auth enable` enables the feature."""
+        if self._store.has_feature(TEAMS):
+            return delegate_of(self._principal, self._scope.spans)
+        return MEMBER_FOR_CLIENT
 
     def _permit(self) -> None:
         permissions = self._context.access.permissions(self._principal)

@@ -48,7 +48,8 @@ class Scope:
         self._value_bytes_max = max_request_bytes
         self._reserved = tuple(sorted(reserved))
         self._check_not_reserved(self.prefix)
-        self._spans = list(self._unreserved_spans())
+        self.spans = list(self._unreserved_spans())
+        """The start and the end of each range of keys that the prefix manages."""
 
     def _unreserved_spans(self) -> Iterator[tuple[bytes, bytes]]:
         start = self.prefix
@@ -71,16 +72,14 @@ class Scope:
     def permit(self, permissions: UserPermissions | None, *, writing: bool = False) -> None:
         """Raises EtcdError unless a client may read all of the keys, and write them if asked."""
         if permissions is not None:
-            for start, end in self._spans:
+            for start, end in self.spans:
                 if writing:
                     permissions.write(start, end)
                 permissions.read(start, end)
 
     def is_readable(self, permissions: UserPermissions | None) -> bool:
         """Like `permit` for reading, but returns the decision."""
-        return permissions is None or all(
-            permissions.readable.covers(*span) for span in self._spans
-        )
+        return permissions is None or all(permissions.readable.covers(*span) for span in self.spans)
 
     def check_entry(self, name: bytes, value: bytes) -> None:
         """Raises EtcdError unless a put of this key would be accepted and may be managed."""
@@ -111,7 +110,7 @@ class Scope:
         limits, without reading the rest."""
         contents = Contents(revision, {}, {}, set())
         cut, size_bytes = len(self.prefix), 0
-        for start, end in self._spans:
+        for start, end in self.spans:
             request = RangeRequest(key=start, range_end=end, revision=revision, serializable=True)
             async for _, page, _ in store.range_chunks(request, _PAGE_BYTES):
                 async for kv in time_sliced(RangeResponse.FromString(page).kvs):

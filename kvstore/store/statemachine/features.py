@@ -67,8 +67,8 @@ SPACE_MANAGEMENT: Final = "space-management"
 """The TRIM_JOURNAL command, and alarms that members may clear (`alarms.automatic`)."""
 
 TEAMS: Final = "teams"
-"""Grants of namespaces and expiring tokens (`TEAM_CHANGES`), the QUOTAS command, and the owners of
-leases."""
+"""Grants of namespaces and expiring tokens (`TEAM_CHANGES`), the QUOTAS command, the owners of
+leases, and `AuthMethod.DELEGATE`."""
 
 ZOOKEEPER: Final = "zookeeper"
 """ZooKeeper's nodes and sessions: the ZNODES command."""

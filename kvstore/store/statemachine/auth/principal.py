@@ -8,6 +8,7 @@ longer valid, but the entry that it proposes is then rejected.
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final
 
@@ -31,6 +32,8 @@ class AuthMethod(IntEnum):
     """The long-lived token whose secret has the fingerprint `at`. Valid until it is deleted."""
     ACL = 5
     """The ACL token with the key `user` that was created at `at` (see `acl`)."""
+    DELEGATE = 6
+    """A member that writes for a client (see `delegate_of`). Requires the feature `TEAMS`."""
 
 
 _HEAD: Final = struct.Struct(">BBQI")
@@ -73,12 +76,30 @@ class Principal:
 MEMBER: Final = Principal(AuthMethod.MEMBER)
 MEMBER_FOR_CLIENT: Final = Principal(AuthMethod.MEMBER, at=1)
 """A member that stores a client's data. It has full access too, but all quotas of keys apply."""
+_MEMBER_METHODS: Final = frozenset((AuthMethod.MEMBER, AuthMethod.DELEGATE))
+
+
+def delegate_of(client: Principal | None, ranges: Sequence[tuple[bytes, bytes]]) -> Principal:
+    """Returns a principal that acts like `MEMBER_FOR_CLIENT`, provided that the client may still
+    read and write the ranges when the entry is applied."""
+    name = _pack((client.packed if client else b"", ranges))
+    head = _HEAD.pack(0, AuthMethod.DELEGATE, 0, len(name))[1:]
+    return Principal(AuthMethod.DELEGATE, packed=head + name)
+
+
+def delegation(delegate: Principal) -> tuple[Principal | None, tuple[tuple[bytes, bytes], ...]]:
+    """Returns the arguments of `delegate_of`. Raises CommandError if they are invalid."""
+    try:
+        client, ranges = msgpack.unpackb(delegate.packed[_HEAD_BYTES - 1 :], use_list=False)
+    except (ValueError, TypeError) as error:
+        raise CommandError(f"cannot decode the client of a command: {error}") from error
+    return unpack(client) if client else None, ranges
 
 
 def is_member(principal: Principal | None) -> bool:
     """Returns whether a member writes, for itself or for a client. Its requests have their own
     limits of size."""
-    return principal is MEMBER or principal is MEMBER_FOR_CLIENT
+    return principal is not None and principal.method in _MEMBER_METHODS
 
 
 def split(payload: bytes) -> tuple[int, bytes, bytes]:
@@ -99,6 +120,8 @@ def unpack(packed: bytes) -> Principal:
         if method == AuthMethod.ACL:
             user, needs, scope = msgpack.unpackb(name, use_list=False)
             return Principal(AuthMethod.ACL, user, at, needs, scope, packed)
+        if method == AuthMethod.DELEGATE:
+            return Principal(AuthMethod.DELEGATE, packed=packed)
         return Principal(AuthMethod(method), name.decode(), at)
     except (ValueError, TypeError, struct.error) as error:
         raise CommandError(f"cannot decode the principal of a command: {error}") from error

@@ -21,7 +21,7 @@ from kvstore.store.statemachine.auth.permissions import (
     KeyRanges,
     UserPermissions,
 )
-from kvstore.store.statemachine.auth.principal import AuthMethod, Principal, unpack
+from kvstore.store.statemachine.auth.principal import AuthMethod, Principal, delegation, unpack
 
 ROOT: Final = "root"
 """The name of the required administrator user, and of the role with full access."""
@@ -314,6 +314,9 @@ class AuthState:
                 return None
             case AuthMethod.ACL:
                 return self._acl_permissions(principal)
+            case AuthMethod.DELEGATE:
+                self._permit_delegate(principal)
+                return None
             case AuthMethod.LOGIN:
                 if user is None or principal.at < max(user.since, self.since):
                     return INVALID_AUTH_TOKEN
@@ -328,6 +331,14 @@ class AuthState:
         if principal.method is AuthMethod.SIGNED and principal.at < self.revision:
             return (permissions or UNKNOWN).outdated(admin=permissions is None)
         return permissions
+
+    def _permit_delegate(self, delegate: Principal) -> None:
+        """Raises unless the client for which a member writes may read and write its ranges."""
+        client, ranges = delegation(delegate)
+        if (permissions := self.permissions(client)) is not None:
+            for key, range_end in ranges:
+                permissions.write(key, range_end)
+                permissions.read(key, range_end)
 
     def token_permissions(self, principal: Principal) -> UserPermissions | None:
         """Returns an ACL token's permissions without any needs, or None if it has been deleted."""

@@ -3,7 +3,7 @@
 A request is rejected only if it increases a kind of usage and leaves that above its limit. Deleting
 or shrinking therefore always works, also after a limit has been lowered. What a member writes for
 itself is exempt, except for new instances, which it creates only on behalf of clients. What
-it writes as `MEMBER_FOR_CLIENT` is not exempt.
+it writes as `MEMBER_FOR_CLIENT` or as a client's delegate is not exempt.
 """
 
 from __future__ import annotations
