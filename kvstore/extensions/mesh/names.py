@@ -99,7 +99,7 @@ def parse_host(text: str, scope: Scope) -> Host:
     Without the cache, configuring a sidecar takes 1.09 times the CPU time on a two-core host.
     """
     name = normalized_host(text)
-    if is_ip(name):
+    if is_ip(name) and name.isprintable():  # the zone of an IPv6 address can be any text
         return Host(name)
     _check_host(name, text)
     labels = name.split(".")

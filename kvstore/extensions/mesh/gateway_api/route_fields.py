@@ -18,6 +18,7 @@ from kvstore.extensions.mesh.gateway_api.reference_fields import (
     STREAM_BACKEND,
 )
 from kvstore.extensions.mesh.gateway_api.values import Backend, RankedMatch, Route, Rule
+from kvstore.extensions.mesh.policy.expressions import is_within
 from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
 from kvstore.extensions.mesh.resources.routing import (
     DEFAULT_RETRIES,
@@ -37,7 +38,7 @@ from kvstore.extensions.mesh.schema.fields import (
     Scalar,
     check_unique,
 )
-from kvstore.extensions.mesh.schema.formats import check_regex
+from kvstore.extensions.mesh.schema.formats import REGEX_STEPS_MAX, check_regex
 from kvstore.extensions.mesh.schema.scalars import (
     DURATION_OR_NONE,
     HEADER,
@@ -197,6 +198,12 @@ def _grpc_match(
         parts = (escape(service) or "[^/]+", escape(name) or "[^/]+")
         grouped = (f"(?:{each})" if "|" in each else each for each in parts)
         uri = StringMatch(Match.REGEX, "/{}/{}".format(*grouped))
+        if not is_within(uri.text, REGEX_STEPS_MAX):
+            raise FieldError(
+                "method",
+                f"service and method form the regular expression {uri.text:.100}, which is invalid "
+                "or too large; end each \\Q with \\E, or shorten them",
+            )
     elif name:
         uri = StringMatch(Match.EXACT, f"/{service}/{name}")
     else:

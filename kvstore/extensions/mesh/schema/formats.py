@@ -30,9 +30,8 @@ OPERATORS: Final = (
 )
 """Allowed command operators that take no argument."""
 
-_WITH_NAME: Final = re.compile(
-    r"(REQ|RESP)\([A-Za-z0-9!#$&'*+.^_`|~:-]+(\?[A-Za-z0-9!#$&'*+.^_`|~:-]+)?\)(:[0-9]{1,5})?"
-)
+_HEADER: Final = r":?[A-Za-z0-9!#$&'*+.^_`|~-]+"
+_WITH_NAME: Final = re.compile(rf"(REQ|RESP)\({_HEADER}(\?{_HEADER})?\)(:[0-9]{{1,5}})?")
 _TIME_LINE_BREAK: Final = re.compile(r"%[-_0^#]*[0-9]*[EO]?n")
 _TIME: Final = re.compile(r"START_TIME\([^()\x00-\x1f]*\)")
 

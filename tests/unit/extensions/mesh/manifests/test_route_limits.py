@@ -4,6 +4,7 @@ namespaces on the same port of a gateway."""
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any
 
 import pytest
@@ -20,6 +21,17 @@ def errors(manifest: dict[str, Any]) -> str:
     return "\n".join(each.text for each in problems if not each.is_warning)
 
 
+def virtual_service(
+    *routes: dict[str, Any], hosts: Sequence[str] = ("web",), name: str = "web"
+) -> dict[str, Any]:
+    return {
+        "apiVersion": "networking.istio.io/v1",
+        "kind": "VirtualService",
+        "metadata": {"name": name},
+        "spec": {"hosts": hosts, "http": routes},
+    }
+
+
 def setting(headers: dict[str, str], direction: str = "request") -> dict[str, Any]:
     return {"headers": {direction: {"set": headers}}}
 
@@ -28,6 +40,8 @@ def setting(headers: dict[str, str], direction: str = "request") -> dict[str, An
     ("fields", "error"),
     [
         (setting({"a": "%START_TIME(%n)%"}), "line break"),
+        (setting({"a": "%REQ(a:b)%"}), "unsupported variable"),
+        (setting({"a": "%RESP(a?:)%"}), "unsupported variable"),
         (setting({"a": "a" * 16_385}), "too long"),
         (setting({f"a{each}": "a" for each in range(251)}), "too many headers"),
         (setting({"host": "a"}, "response"), "host header of a response"),
@@ -38,13 +52,25 @@ def setting(headers: dict[str, str], direction: str = "request") -> dict[str, An
     ],
 )
 def test_virtual_service(fields: dict[str, Any], error: str) -> None:
-    manifest = {
-        "apiVersion": "networking.istio.io/v1",
-        "kind": "VirtualService",
-        "metadata": {"name": "web"},
-        "spec": {"hosts": ["web"], "http": [{"route": [TARGET], **fields}]},
-    }
-    assert error in errors(manifest)
+    assert error in errors(virtual_service({"route": [TARGET], **fields}))
+
+
+def test_host_with_a_line_break() -> None:
+    assert "invalid host" in errors(virtual_service({"route": [TARGET]}, hosts=["fe80::1%a\nb"]))
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        {"type": "RegularExpression", "service": r"a|\Qb"},
+        {"type": "RegularExpression", "service": "a{1000}" * 20, "method": "a{1000}" * 20},
+        {"method": "a" * 40_000},
+    ],
+)
+def test_grpc_method(method: dict[str, str]) -> None:
+    rule = gateway_api.rule("web") | {"matches": [{"method": method}]}
+    manifest = gateway_api.route("web", rule) | {"kind": "GRPCRoute"}
+    assert "invalid or too large" in errors(manifest)
 
 
 def response_filter(**changes: Any) -> dict[str, Any]:
