@@ -28,6 +28,7 @@ from kvstore.extensions.mesh.resources.routing import (
     Retries,
     parameter_name,
 )
+from kvstore.extensions.mesh.schema.expansion import check_expansion
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,
@@ -397,6 +398,8 @@ def _http_route(rules: tuple[Rule, ...] = (), **values: Any) -> Route:
 def _check_route(route: Route, present: PresentFields) -> None:
     if not route.parents:
         present.warn("parentRefs", "the route has no parent, so it has no effect")
+    copies = ((replace(rule, matches=()), it) for rule in route.rules for it in rule.matches)
+    check_expansion(copies, len(route.hostnames))
     names = [rule.http.name for rule in route.rules if rule.http.name]
     check_unique("rules", names, "duplicate rule name {}")
     if route.hostnames and all(parent.to.kind == "Service" for parent in route.parents):

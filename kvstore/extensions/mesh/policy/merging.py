@@ -17,6 +17,7 @@ from kvstore.extensions.mesh.resources.routing import (
     VirtualService,
 )
 from kvstore.extensions.mesh.resources.traffic import DestinationRule, TrafficPolicy
+from kvstore.extensions.mesh.schema.expansion import check_expansion
 
 # ---- delegation ---------------------------------------------------------------------------------
 
@@ -29,12 +30,14 @@ def with_delegates(
         return root.spec, []
     routes: list[HttpRoute] = []
     remarks: list[Remark] = []
+    names = {route.delegate for route in root.spec.http if route.delegate}
+    problems = {name: _delegate_error(root, name, others.get(name)) for name in names}
     for at, route in enumerate(root.spec.http):
         if route.delegate is None:
             routes.append(route)
             continue
         other = others.get(route.delegate)
-        problem = _delegate_error(root, route.delegate, other)
+        problem = problems[route.delegate]
         if other is None or problem:
             remarks.append(Remark(f"spec.http[{at}].delegate", problem))
             continue
@@ -60,6 +63,12 @@ def _delegate_error(
         return f"{name} cannot be a delegate because it has hosts"
     if not is_visible(other.spec.export_to, root.name.namespace):
         return f"{name} is not exported to {root.name.namespace}"
+    outer = (it for route in root.spec.http if route.delegate == name for it in route.copies())
+    merged = ((each, it) for each in outer for route in other.spec.http for it in route.copies())
+    try:
+        check_expansion(merged, len(root.spec.hosts))
+    except ValueError as error:
+        return f"{name} is ignored: together with this resource's matches, {error}"
     return ""
 
 

@@ -3,7 +3,7 @@
 import base64
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from http import HTTPStatus
 from typing import Annotated, Any, Final, NamedTuple
@@ -19,6 +19,7 @@ from kvstore.extensions.mesh.resources.common_types import (
     StringMatch,
 )
 from kvstore.extensions.mesh.resources.gateway import NO_ANNOTATIONS, GatewayAnnotations
+from kvstore.extensions.mesh.schema.expansion import check_expansion
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,
@@ -873,6 +874,11 @@ class HttpRoute:
         """Whether this matches every request, making later routes unreachable."""
         return not self.match or any(match.is_catch_all for match in self.match)
 
+    def copies(self) -> Iterator[tuple[HttpRoute, HttpMatch]]:
+        """Yields each match, together with the rest of the route."""
+        rest = replace(self, match=())
+        return ((rest, match) for match in self.match or (HttpMatch(),))
+
 
 def _http_route(
     mirror: Any = None,
@@ -1043,6 +1049,7 @@ def _virtual_service(
 def _check_virtual_service(service: VirtualService, present: PresentFields) -> None:
     if not service.hosts:
         _check_delegate(service, present)
+    check_expansion((it for route in service.http for it in route.copies()), len(service.hosts))
     names = [host.name for host in service.hosts]
     if "*" in names and MESH in service.gateways:
         raise FieldError(

@@ -127,7 +127,7 @@ class _Table:
         routed = []
         for each in servers:
             if each.server.tls and each.server.tls.https_redirect and not each.decrypts:
-                self._redirect(each)
+                yield from self._redirect(each)
             else:
                 routed.append(each)
         port = routed[0].server.port if routed else DEFAULT_PORT
@@ -139,14 +139,14 @@ class _Table:
             for host in it.server.hosts
         }
         for domain, entries in merged_routes(self._context, routed).items():
-            found = routes.of(entries, [domain])
+            found = yield from routes.of(entries, [domain])
             if any(covers(each, domain) for each in web):
                 found = [*_with_web_calls(found)]
             self._add(domain, [domain], found)
             yield
         self._lead_to(routes)
 
-    def _redirect(self, bound: BoundServer) -> None:
+    def _redirect(self, bound: BoundServer) -> Iterator[None]:
         """Adds the HTTPS redirect. Requests that a trusted proxy received over HTTPS are routed
         normally."""
         port, is_default_port = _secure_port(bound, self._settings)
@@ -156,7 +156,8 @@ class _Table:
                 each.match.headers.append(_IS_PLAINTEXT)
             routes = GatewayRoutes(self._context, bound.server.port, self._policy_paths)
             for domain, entries in merged_routes(self._context, [bound]).items():
-                self._add(domain, [domain], [*redirects, *routes.of(entries, [domain])])
+                found = yield from routes.of(entries, [domain])
+                self._add(domain, [domain], [*redirects, *found])
             self._lead_to(routes)
         for host in bound.server.hosts:
             self._add(host.name, [host.name], redirects)
@@ -211,7 +212,8 @@ class _Table:
             if host and is_routed and (entries := self._mesh_routes(host, port)):
                 routes = GatewayRoutes(context, port, self._policy_paths)
                 domains = fixed_names(service, naming.namespace, suffix)
-                self._add(str(service), domains, routes.of(entries, domains))
+                found = yield from routes.of(entries, domains)
+                self._add(str(service), domains, found)
                 self._lead_to(routes)
                 continue
             serialized_hosts = default_host(

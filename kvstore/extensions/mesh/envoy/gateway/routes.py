@@ -7,7 +7,7 @@ direct responses.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Final
 
 from envoy.config.core.v3.base_pb2 import HeaderValue, HeaderValueOption
@@ -96,8 +96,10 @@ class GatewayRoutes:
         found = (*self._builder.clusters, *self._builder.mirrors, *self._certificates.clusters)
         return (*found, *map(by_grpc, found))
 
-    def of(self, entries: Sequence[RouteEntry], domains: Sequence[str]) -> list[Route]:
-        """Builds routes in evaluation order."""
+    def of(
+        self, entries: Sequence[RouteEntry], domains: Sequence[str]
+    ) -> Generator[None, None, list[Route]]:
+        """Builds routes in evaluation order, yielding after each match."""
         found = list(self._path_guards(entries))
         has_catch_all, parameter = False, ""
         patterns = paths_for_host(entries, self._policy_paths, domains)
@@ -109,6 +111,7 @@ class GatewayRoutes:
                 found.append(each)
             parameter = annotations.key_parameter or parameter
             has_catch_all = is_catch_all(step.entry.matches[0]) and not step.also
+            yield
         if parameter and not has_catch_all:
             # Without a route, the key would stay in the URL and appear in traces.
             found.append(no_route())

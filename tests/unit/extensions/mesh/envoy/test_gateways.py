@@ -999,3 +999,9 @@ def test_a_route_for_escaped_names_is_no_catch_all() -> None:
     spec = f"{TWO.partition('http:')[0]}http: [{http}]"
     last = routes(ALL, annotated("key-parameter", "key", spec))[-1]
     assert last["name"] == "no_route" and "key_in_url" in last["typed_per_filter_config"]
+
+
+def test_the_routes_of_one_host_are_built_in_steps() -> None:
+    matches = ", ".join(f"{{uri: {{prefix: /{at}}}}}" for at in range(50))
+    translation = Translation(Policies([ALL, web(f"{{match: [{matches}], {TO}}}")]), SHOP)
+    assert sum(1 for _ in translation.steps(ResourceType.ROUTES, "edge|8080", gateway())) > 50

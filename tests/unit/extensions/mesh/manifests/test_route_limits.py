@@ -11,6 +11,7 @@ import pytest
 
 from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Scope
+from kvstore.extensions.mesh.policy.policies import Policies
 from tests.support.mesh import gateway_api
 
 TARGET = {"destination": {"host": "web"}, "weight": 1}
@@ -111,3 +112,30 @@ def test_cookie_that_becomes_part_of_a_route(cookie: dict[str, Any], error: str)
         "spec": {"host": "web", "trafficPolicy": policy},
     }
     assert error in errors(manifest)
+
+
+def test_limits_on_the_copies_of_routes() -> None:
+    forward = {"route": [TARGET], "match": [{}] * 500}
+    assert not errors(virtual_service(forward, forward))
+    assert "more than 1000 matches" in errors(virtual_service(forward, forward, forward))
+    rule = gateway_api.rule("web") | {"matches": [{}] * 1_001}
+    assert "more than 1000 matches" in errors(gateway_api.route("web", rule))
+    large = {"directResponse": {"status": 200, "body": {"string": "a" * 100_000}}}
+    large_matches = large | {"match": [{}] * 100}
+    assert not errors(virtual_service(large_matches))
+    assert "exceed 16 MiB" in errors(virtual_service(large_matches, hosts=["a", "b"]))
+
+
+def test_a_delegate_that_multiplies_matches_beyond_the_limit_is_ignored() -> None:
+    manifests = (
+        virtual_service(
+            *({"match": [{}] * 20, "delegate": {"name": it}} for it in ("many", "few", "many"))
+        ),
+        virtual_service({"route": [TARGET], "match": [{}] * 26}, hosts=[], name="many"),
+        virtual_service({"route": [TARGET], "name": "few"}, hosts=[], name="few"),
+    )
+    text = "\n---\n".join(map(json.dumps, manifests))
+    policies = Policies(read(text, "file", Scope("shop")).resources)
+    (root,) = (each for each in policies.virtual_services if each.spec.hosts)
+    assert [route.name for route in root.spec.http] == ["few"]
+    assert "more than 1000 matches" in policies.notes[0][1].text
