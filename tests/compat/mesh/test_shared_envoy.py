@@ -138,15 +138,16 @@ def env(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedEnvoySetup]:
 def test_each_workload_uses_its_own_identity(env: SharedEnvoySetup) -> None:
     assert len(env.pids("envoy")) == 1
     targets = [env.payment_address(name) for name in ("order", "cart")]
-    assert {port for _, port in targets} == {offset_port(env.ports["payment"])}, (
-        "the port must be predictable"
-    )
+    usual = offset_port(env.ports["payment"])
     addresses = {ip for ip, _ in targets}
     assert len(addresses) == 2
     networks = {each.rpartition(".")[0] for each in addresses}
     assert len(networks) == 1, "concurrent allocations must agree on a service's subnet"
-    for name in ("order", "cart"):
-        assert env.call(name).text.endswith(f"URI=spiffe://cluster.local/ns/default/sa/{name}")
+    by_dns = f"{networks.pop()}.1"
+    for name, (ip, port) in zip(("order", "cart"), targets, strict=True):
+        for address in ((ip, port), (ip, usual), (by_dns, port)):
+            caller = http_request(address, "/caller").text
+            assert caller.endswith(f"URI=spiffe://cluster.local/ns/default/sa/{name}"), address
         proxied = http_request(env.payment_address(name, "http_proxy"), "http://payment/caller")
         assert proxied.text.endswith(f"/sa/{name}"), proxied
 

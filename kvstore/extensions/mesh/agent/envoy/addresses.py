@@ -3,22 +3,27 @@
 Each address is held by a bound socket that never listens. Envoy binds it too through SO_REUSEPORT,
 but so could any other Envoy of the same user. Exclusive addresses are therefore also locked with an
 abstract Unix socket. That lock is released when the agent exits and has the same scope (the network
-namespace) as the address.
+namespace) as the address. The replicas of a service can share an address, because they have the
+same identity. Each holds an abstract socket whose name has the address and the service.
 """
 
 from __future__ import annotations
 
 import errno
+import hashlib
+import secrets
 import socket
 import struct
 from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import Final
 
-from kvstore.extensions.mesh.agent.envoy.port_claims import PORT_MAX, Claims
+from kvstore.extensions.mesh.agent.envoy.port_claims import PORT_MAX, Claims, socket_names
 from kvstore.model.checks.addresses import is_ip
+from kvstore.model.fields import ServiceName
 
 _LOCK: Final = "\0kvstore-sidecar/"
+_SHARED: Final = "kvstore-shared/"
 _NOT_LOCAL: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
 
@@ -49,7 +54,10 @@ class ReservedAddresses:
     def close(self) -> None:
         """Releases all addresses."""
         self.claims.close()
-        while self._held:
+        self._release(0)
+
+    def _release(self, keep: int) -> None:
+        while len(self._held) > keep:
             self._held.pop().close()
 
     def reserve(self, ip: str, ports: Sequence[int]) -> bool:
@@ -57,10 +65,8 @@ class ReservedAddresses:
         use."""
         before = len(self._held)
         for port in ports:
-            if not (self._lock(ip, port) and self.share(ip, port)):
-                for each in self._held[before:]:
-                    each.close()
-                del self._held[before:]
+            if not (self._lock(ip, port) and self._hold(ip, port)):
+                self._release(before)
                 return False
         return True
 
@@ -76,9 +82,23 @@ class ReservedAddresses:
             if self.reserve(ip, (port,)):
                 return port
 
-    def share(self, ip: str, port: int) -> bool:
-        """Reserves a port that other sidecars of the same user may also bind. Returns False on
-        failure."""
+    def share(self, ip: str, port: int, service: ServiceName) -> bool:
+        """Reserves a port that only the sidecars of one service may also bind. Returns False if it
+        is otherwise in use."""
+        before = len(self._held)
+        anyone = f"{_SHARED}{format_address(ip, port)}/"
+        own = f"{anyone}{hashlib.blake2b(str(service).encode(), digest_size=16).hexdigest()}/"
+        # Announce first, so that two sidecars that start together cannot both miss each other.
+        if (
+            self._bind(socket.socket(socket.AF_UNIX), f"\0{own}{secrets.token_hex(8)}")
+            and all(each.startswith(own) for each in socket_names() if each.startswith(anyone))
+            and self._hold(ip, port)
+        ):
+            return True
+        self._release(before)
+        return False
+
+    def _hold(self, ip: str, port: int) -> bool:
         if self._taken is not None:
             if (ip, port) in self._taken:
                 return False

@@ -1,8 +1,9 @@
 """Allocates a local address for each upstream, with the upstream's standard ports.
 
 Each service has one cluster-wide loopback network, 127.A.B.0/24. Its first address is stored in the
-cluster, returned by DNS and shared by all sidecars on a host. The other addresses are allocated per
-host to individual sidecars, which pass them to their applications.
+cluster and returned by DNS. On a host, each port of that address belongs to one calling service, so
+that a request leaves with its sender's identity. The other addresses are allocated per host to
+individual sidecars, which pass them to their applications.
 
 Most applications bind the wildcard address, which fails if the port is in use on any address. A
 sidecar therefore avoids the ports of local applications by adding `PORT_STEP`.
@@ -13,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection, Iterable, Mapping
+from itertools import starmap
 from typing import Final, NamedTuple
 
 from kvstore.agent import limits
@@ -83,13 +85,14 @@ async def allocate_upstreams(
     known = await cluster_addresses(
         client, (each for each in hosts if isinstance(each, ServiceName))
     )
+    caller = ServiceName(config.namespace, config.service)
     routes = []
     for host, calls in hosts.items():
         service = host if isinstance(host, ServiceName) else None
         near = [each for each in local_services if (each.namespace, each.service) == service]
         ports = await _ports(client, service, calls, config, near)
         address = (known.get(service) if service else None) or free_address(str(host))
-        routes.append(_allocate(calls[0], ports, address, reserved))
+        routes.append(_allocate(calls[0], ports, address, reserved, caller))
     return routes
 
 
@@ -132,7 +135,11 @@ async def _ports(
 
 
 def _allocate(
-    upstream: Upstream, ports: _Ports, address: str, reserved: ReservedAddresses
+    upstream: Upstream,
+    ports: _Ports,
+    address: str,
+    reserved: ReservedAddresses,
+    caller: ServiceName,
 ) -> UpstreamRoute:
     """Reserves a dedicated address in the service's network, and also binds the shared first
     address."""
@@ -147,12 +154,15 @@ def _allocate(
             AgentExit.FAILED,
             f"--upstreams: no free address in the network of {address} for {upstream.host}",
         )
-    outbound = []
-    for number, at in zip(numbers, listened, strict=True):
-        # DNS returns this address. Another user's sidecars may already hold it.
-        also = (format_address(address, at),) if reserved.share(address, at) else ()
-        outbound.append(Outbound(upstream.host, number, (format_address(ip, at), *also)))
-    named = dict(zip(ports.by_name, listened, strict=True))
+    outbound, named = [], {}
+    for (name, number), usual in zip(ports.by_name.items(), listened, strict=True):
+        # The port in the variables must lead to this service's sidecar at the DNS address too.
+        port = usual
+        while not reserved.share(address, port, caller):
+            port = reserved.reserve_port(ip, 0)
+        named[name] = port
+        listen = dict.fromkeys(((ip, usual), (ip, port), (address, port)))
+        outbound.append(Outbound(upstream.host, number, tuple(starmap(format_address, listen))))
     return UpstreamRoute(tuple(outbound), UpstreamAddress(upstream.variable_prefix, ip, named))
 
 

@@ -7,6 +7,7 @@ import json
 import logging
 import socket
 import subprocess
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -39,7 +40,11 @@ from kvstore.extensions.mesh.agent.sidecar.bootstrap import (
     bootstrap,
 )
 from kvstore.extensions.mesh.agent.sidecar.environment import UpstreamAddress, variables
-from kvstore.extensions.mesh.agent.sidecar.outbound import offset_port, own_addresses
+from kvstore.extensions.mesh.agent.sidecar.outbound import (
+    allocate_upstreams,
+    offset_port,
+    own_addresses,
+)
 from kvstore.extensions.mesh.agent.sidecar.sidecar import Sidecar
 from kvstore.extensions.mesh.agent.sidecar.sockets import listening_at
 from kvstore.extensions.mesh.agent.sidecar.upstreams import Upstream, check_mesh, parse_upstreams
@@ -124,8 +129,9 @@ def test_address_reservation() -> None:
         assert one.reserve("127.9.9.2", (port, other))
         assert not two.reserve("127.9.9.2", (other,))
         assert two.reserve("127.9.9.3", (other,))
-        assert one.share("127.9.9.1", port)
-        assert two.share("127.9.9.1", port)
+        assert one.share("127.9.9.1", port, ServiceName("shop", "order"))
+        assert not two.share("127.9.9.1", port, ServiceName("bank", "order"))
+        assert two.share("127.9.9.1", port, ServiceName("shop", "order"))
         assert two.reserve_port("127.9.9.2", port) not in (0, port)
         with socket.socket() as envoy:
             # Envoy can still bind the address, but an application cannot.
@@ -138,6 +144,26 @@ def test_address_reservation() -> None:
     finally:
         one.close()
         two.close()
+
+
+@on_loop
+async def test_only_replicas_share_a_port_at_the_address_in_dns() -> None:
+    host, (port,) = "api.example.com", free_ports(1)
+    ports = []
+    with ExitStack() as cleanup:
+        for service in ("order", "cart", "order"):
+            reserved = cleanup.enter_context(closing(ReservedAddresses()))
+            mesh = MeshConfig(calls=(f"{host}:{port}",))
+            config = ServiceConfig(service=service, ports={"main": 1}, mesh=mesh)
+            (((outbound,), upstream),) = await allocate_upstreams(config, AsyncMock(), reserved)
+            (given,) = upstream.ports.values()
+            assert set(outbound.listen) == {
+                f"{upstream.ip}:{port}",
+                f"{upstream.ip}:{given}",
+                f"{free_address(host)}:{given}",
+            }
+            ports.append(given)
+    assert ports[0] == ports[2] == port != ports[1]
 
 
 def test_port_of_a_wildcard_listener_cannot_be_reserved() -> None:
