@@ -18,10 +18,13 @@ from kvstore.extensions.mesh.resources.access import (
     Action,
     AuthorizationPolicy,
     AuthorizationRule,
+    MutualTls,
     PeerAuthentication,
     RequestAuthentication,
 )
 from kvstore.extensions.mesh.resources.common_types import (
+    APP_PORTS_KEY,
+    GATEWAY_LABELS,
     GATEWAY_NAME,
     Match,
     StringMatch,
@@ -51,6 +54,8 @@ def check_access(policies: Policies, directory: HostDirectory) -> Iterator[LintW
         if text := _unmatched_selector(each, directory):
             name = "workloadSelector" if isinstance(each.spec, EgressPolicy) else "selector"
             yield LintWarning(each, f"spec.{name}" if each.spec.selector else "", text)
+        elif text := _unenforced(each, directory):
+            yield LintWarning(each, "", text)
     yield from _check_older(policies)
     for resource in policies.authorization_policies:
         yield from check_requests(resource)
@@ -126,6 +131,37 @@ def _unmatched_selector(resource: MeshResource[_SecurityPolicy], directory: Host
     if selector or directory.matching("", {}):
         return f"{effect}: no instance is registered {where}"
     return ""
+
+
+def _unenforced(resource: MeshResource[_SecurityPolicy], directory: HostDirectory) -> str:
+    """Returns a warning if a policy selects instances at which nothing enforces it, or an empty
+    string."""
+    if not _restricts_callers(resource.spec):
+        return ""
+    selected = directory.matching(_namespace_of(resource), resource.spec.selector)
+    unprotected = [each.id for each in selected if not _enforces_policies(each)]
+    if not unprotected:
+        return ""
+    return (
+        f"the policy is not enforced at instances without a sidecar: {format_list(unprotected)}; "
+        "start them with `kvstore agent run --mesh`"
+    )
+
+
+def _restricts_callers(spec: _SecurityPolicy) -> bool:
+    if isinstance(spec, AuthorizationPolicy):
+        return not spec.dry_run and spec.action is not Action.AUDIT
+    if isinstance(spec, PeerAuthentication):
+        return MutualTls.STRICT in (spec.mtls, *spec.port_level_mtls.values())
+    return isinstance(spec, RequestAuthentication) and bool(spec.jwt_rules)
+
+
+def _enforces_policies(workload: Workload) -> bool:
+    """Returns whether a workload has an identity, has a plaintext sidecar or is a gateway."""
+    labels = workload.labels
+    return (
+        bool(workload.identity) or APP_PORTS_KEY in labels or GATEWAY_LABELS.keys() <= labels.keys()
+    )
 
 
 def _check_older(policies: Policies) -> Iterator[LintWarning]:

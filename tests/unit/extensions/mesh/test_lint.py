@@ -42,6 +42,7 @@ SERVICES = [
     service("secret", "v1", port="https"),
     service("gateway", "v1"),
 ]
+WITH_SIDECARS = [each for each in SERVICES if each.name.service != "order"]
 TO = "route: [{destination: {host: payment}}]"
 SUBSET = "hosts: [payment]\nhttp: [{route: [{destination: {host: payment, subset: v3}}]}]"
 V1 = "host: payment\nsubsets: [{name: v1, labels: {version: v1}}]"
@@ -265,7 +266,7 @@ def test_valid_configuration_has_no_warnings() -> None:
         document("vs", "hosts: [a.b.c]\n" + AT_EDGE % "/", "web"),
         document("gw", gateway("'*.b.c'"), "edge"),
     ]
-    assert list(map(str, check(resources, SERVICES))) == []
+    assert list(map(str, check(resources, WITH_SIDECARS))) == []
 
 
 def test_open_annotation_with_unknown_route() -> None:
@@ -305,7 +306,7 @@ spec: {{http: [{{{TO}}}]}}
 def test_policy_that_selects_nothing_is_reported(
     kind: str, spec: str, namespace: str, expected: str
 ) -> None:
-    found = [each.text for each in check([document(kind, spec, "a", namespace)], SERVICES)]
+    found = [each.text for each in check([document(kind, spec, "a", namespace)], WITH_SIDECARS)]
     assert len(found) == bool(expected)
     assert all(
         each.startswith("the policy protects nothing: ") and expected in each for each in found
@@ -405,7 +406,7 @@ def test_lint_does_not_compare_every_policy_with_every_instance(prefix: str) -> 
         services = [
             ServiceView(
                 ServiceName("shop", f"service-{at}"),
-                (Workload("a", Counted(app=f"service-{at}"), {"http": 80}),),
+                (Workload("a", Counted(app=f"service-{at}"), {"http": 80}, "identity"),),
             )
             for at in range(size)
         ]
@@ -445,3 +446,24 @@ spec:
 """
     found = check(read(text, "f", Scope("shop")).resources, SERVICES)
     assert any(each.is_error for each in found) is is_rejected
+
+
+@pytest.mark.parametrize(
+    ("kind", "spec", "warns"),
+    [
+        ("ap", "action: DENY\nrules: [{}]", True),
+        ("ap", "action: AUDIT\nrules: [{}]", False),
+        ("pa", "mtls: {mode: STRICT}", True),
+        ("pa", "mtls: {mode: PERMISSIVE}", False),
+        ("ra", "jwtRules: [{issuer: a, jwksUri: https://a.b/keys}]", True),
+    ],
+)
+def test_policy_for_instances_without_a_sidecar(kind: str, spec: str, warns: bool) -> None:
+    workloads = (
+        Workload("bare", {}, {"http": 80}),
+        Workload("meshed", {}, {"http": 80}, identity_of(PAYMENT)),
+        Workload("plaintext", {"usual-ports": "http=80"}, {"http": 80}),
+        Workload("gateway", {"istio": "ingressgateway"}, {"http": 80}),
+    )
+    found = check([document(kind, spec)], [ServiceView(PAYMENT, workloads)])
+    assert any("without a sidecar: bare;" in each.text for each in found) is warns
