@@ -96,7 +96,7 @@ def normalized_host(text: str) -> str:
 def parse_host(text: str, scope: Scope) -> Host:
     """Parses a host name and resolves it in a scope. Raises `ValidationError`.
 
-    Without the cache, configuring a sidecar takes 1.09 times the CPU time on a two-core host.
+    Cached, because every client's resources name the same hosts.
     """
     name = normalized_host(text)
     if is_ip(name) and name.isprintable():  # the zone of an IPv6 address can be any text

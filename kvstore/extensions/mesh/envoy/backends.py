@@ -308,8 +308,7 @@ def _name_of(number: int, found: Sequence[Instance]) -> str:
 def is_address(text: str) -> bool:
     """Returns whether a string is an IP address rather than a host name.
 
-    Without the cache, rebuilding the endpoints of 1,000 instances takes 1.2 times the CPU time on a
-    two-core host.
+    Cached, because a change to one instance rebuilds all endpoints of its service.
     """
     return is_ip(text)
 

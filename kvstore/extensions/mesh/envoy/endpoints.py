@@ -242,8 +242,7 @@ class _Groups:
     def of(self, region: str, zone: str, labels: Labels | None, subzone: str = "") -> _Group:
         """Returns the group to which an endpoint belongs.
 
-        Without the index by locality, rebuilding the endpoints of 1,000 instances takes 1.15 times
-        the CPU time on a two-core host.
+        Groups are indexed by locality, so that each priority is computed only once.
         """
         if self.by_labels:
             locality = Locality(region, zone, subzone)
@@ -286,8 +285,7 @@ class _Groups:
 def canonical_address(address: str) -> str:
     """Returns the canonical form of an IP address. Other strings are returned unchanged.
 
-    Without the cache, rebuilding the endpoints of 1,000 IPv6 instances takes 3 times the CPU time
-    on a two-core host.
+    Cached, because a change to one instance rebuilds all endpoints of its service.
     """
     return str(ipaddress.ip_address(address)) if is_address(address) else address
 
@@ -301,8 +299,7 @@ def encoded(
     With `promote_degraded`, a degraded endpoint is sent as healthy, because there are no others and
     the client would not use it otherwise.
 
-    Without the cache, rebuilding the endpoints of 1,000 instances takes 2.2 times the CPU time on a
-    two-core host.
+    Cached, because a change to one instance rebuilds all endpoints of its service.
     """
     if health == _HEALTHY and not weight:
         health = _DEGRADED
@@ -313,7 +310,7 @@ def encoded(
         at = {"pipe": {"path": address.removeprefix(SOCKET_FILE)}}
     else:
         at = {"socket_address": {"address": canonical_address(address), "port_value": port}}
-    # Nested dicts are twice as fast as nested messages.
+    # Nested dicts are faster than nested messages.
     body = LbEndpoint(
         health_status=health,
         load_balancing_weight={"value": weight or 1},

@@ -285,7 +285,7 @@ def _request_chain(name: str, client: XdsClient, paths: PathNormalization) -> Fi
 def _shared_chain(name: str, paths: PathNormalization) -> FilterChain:
     """Builds the shared filter chain for sidecars without access logging or tracing.
 
-    Without the cache, configuring a sidecar takes 1.2 times the CPU time on a two-core host.
+    Cached, because many sidecars have the same chain.
     """
     return _request_chain(name, XdsClient(), paths)
 

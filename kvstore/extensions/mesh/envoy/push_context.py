@@ -115,10 +115,7 @@ class PushContext:
 @lru_cache(BASIS_CACHE_SIZE)
 def _interned_basis(*parts: Any) -> Basis:
     """Returns an interned `Basis`, because clients have thousands of resources with the same
-    dependencies.
-
-    Without it, a member needs 1.2 times the memory for the resources and streams of sidecars.
-    """
+    dependencies."""
     return Basis(*parts)
 
 

@@ -447,8 +447,7 @@ class RouteBuilder:
         return destination.port or self._found(destination).number
 
     def _found(self, destination: Destination) -> Port:
-        """Resolves a destination's port. Without the cache, building a route configuration takes
-        1.2 times the CPU time on a two-core host."""
+        """Resolves a destination's port. Cached, because each match of a route needs it."""
         key = destination.host, destination.port or self._port
         if key not in self._ports:
             self._ports[key] = port_of(self.context, *key)

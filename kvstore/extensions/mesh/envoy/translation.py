@@ -148,8 +148,7 @@ class Translation:
         """Returns the client reduced to the attributes that a resource depends on. Clients that are
         then equal share the result.
 
-        Without the cache for the last client, configuring a sidecar takes 1.08 times the CPU time
-        on a two-core host.
+        The last client is cached, because its resources are built in a row.
         """
         if kind is ResourceType.ROUTES and name.startswith(EDGE):
             return replace(
@@ -336,8 +335,7 @@ class Translation:
         """Returns a host and the addresses on which the application reaches it, which are empty if
         it is not an upstream.
 
-        Without the cache for the last client, configuring a sidecar with 50 upstreams takes 1.25
-        times the CPU time on a two-core host.
+        The last client's upstreams are cached, because its resources are built in a row.
         """
         client = context.client
         if self._calls[0] is not client:
@@ -371,8 +369,7 @@ class Translation:
     def _gateway_ports_of(self, client: XdsClient) -> Mapping[str, GatewayPort]:
         """Returns a gateway's ports by listener name. A sidecar has none.
 
-        Without the cache, configuring a gateway with 60 ports takes 4.5 times the CPU time on a
-        two-core host.
+        The last client's ports are cached, because each of its listeners needs them.
         """
         if self._gateway_ports[0] is not client:
             self._gateway_ports = client, gateway_ports_of(self._push.policies, client)

@@ -190,7 +190,7 @@ class Account:
     def deny_over_quota(self, now: float) -> bytes:
         """Denies a request because the quota is exhausted.
 
-        Without the cached response, that takes 50 times the CPU time on a two-core host.
+        The response is cached, because a client over its quota may keep sending requests.
         """
         self.over_quota += 1
         allowance = self.allowance

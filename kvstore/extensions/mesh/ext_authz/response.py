@@ -98,7 +98,7 @@ def ahead_metadata(calls: int) -> bytes:
     """Encodes the dynamic metadata that lets the gateway admit the next `calls` requests without
     waiting (see `kvstore/extensions/mesh/envoy/gateway/keys.py`).
 
-    Without the cache, encoding a metered response takes 2.6 times the CPU time on a two-core host.
+    Cached, because every metered response needs it.
     """
     return _dynamic_metadata(ahead=pb.Notes.Value(number_value=calls))
 

@@ -81,11 +81,7 @@ class Translated(NamedTuple):
 
 
 def translated(resources: Iterable[AnyResource]) -> Translated:
-    """Translates the Gateway API resources among `resources`, which must be sorted oldest first.
-
-    Without the shortcut for other kinds, indexing 40 Istio resources takes 1.16 times the CPU time
-    on a two-core host.
-    """
+    """Translates the Gateway API resources among `resources`, which must be sorted oldest first."""
     resources = list(resources)
     if not any(each.kind in _KINDS for each in resources):
         return Translated()

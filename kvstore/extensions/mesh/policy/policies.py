@@ -101,9 +101,6 @@ class HostIndex[SpecT: Spec]:
     def of(self, host: str) -> list[tuple[str, MeshResource[SpecT]]]:
         """Returns the resources for a host, each with the name that matched. Exact names come
         first, then the longest patterns, then older resources.
-
-        Without the shortcut for an empty index, building a sidecar's resources takes 1.12 times the
-        CPU time on a two-core host.
         """
         if not self._by_name:
             return []

@@ -257,8 +257,7 @@ def _matches_string(matcher: Mapping[str, Any], text: str) -> Truth:
 
 @lru_cache(maxsize=REGEX_CACHE_SIZE)
 def _matches_regex(regex: str, text: str) -> bool:
-    """Without the cache, checking a stream against three namespace rules takes 6 times the CPU time
-    on a two-core host."""
+    """Returns whether a text matches. Cached, because every open stream is checked repeatedly."""
     import re2  # imported lazily: most rules have no regular expression
 
     return re2.fullmatch(regex, text) is not None

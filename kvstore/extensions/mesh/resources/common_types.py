@@ -170,8 +170,7 @@ _BY_NAME: Final = {
 def protocol_of(name: str) -> Protocol:
     """Infers the protocol from a port name such as `grpc-web`, `tcp-admin` or `main`.
 
-    Without the cache, rebuilding a gateway's routes to 1,000 services takes 1.07 times the CPU time
-    on a two-core host.
+    Cached, because many services use the same few names.
     """
     for length in (2, 1):
         found = _BY_NAME.get("-".join(name.lower().split("-")[:length]))
@@ -203,7 +202,6 @@ def application_ports(ports: Mapping[str, int], metadata: Labels) -> Mapping[str
 
 @lru_cache(maxsize=SERVICE_NAME_CACHE_SIZE)
 def _numbers(encoded: str) -> Mapping[str, int]:
-    """Parses the application ports. Without the cache, rebuilding the endpoints of 1,000 instances
-    takes 1.4 times the CPU time on a two-core host."""
+    """Parses the application ports. Cached, because a service's instances have the same ports."""
     pairs = (each.partition("=") for each in encoded.split())
     return {name: int(port) for name, _, port in pairs if port.isascii() and port.isdigit()}

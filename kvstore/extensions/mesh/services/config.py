@@ -31,10 +31,9 @@ TABLES: Final = (
 )
 """The mesh's tables in the catalog: resources; plans, clients and quotas; sidecar addresses."""
 _PARSE_BATCH_SIZE: Final = 3
-"""Number of resources parsed per event loop iteration. Each takes about a millisecond."""
+"""Number of resources parsed per event loop iteration."""
 _LINK_INLINE_MAX: Final = 200
-"""Maximum number of resources linked on the event loop (3 ms). Larger sets are linked in a
-thread."""
+"""Maximum number of resources linked on the event loop. Larger sets are linked in a thread."""
 
 
 class MeshConfigSource:

@@ -36,7 +36,7 @@ from kvstore.registry.authorization import may_read
 from kvstore.store.statemachine.auth.principal import Principal
 
 _READ_BATCH_SIZE: Final = 200
-"""Instances decoded per event loop iteration. This takes 5 ms if none is cached."""
+"""Instances decoded per event loop iteration."""
 
 _SIMILARITY_CUTOFF: Final = 0.8
 """Similarity threshold for suggestions. It is high because full keys share a long prefix."""

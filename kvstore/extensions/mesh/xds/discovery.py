@@ -33,7 +33,7 @@ from kvstore.registry.catalog_entries import CatalogEntry, Delta
 from kvstore.store.statemachine.auth.principal import Principal as User
 
 NOTIFY_BATCH_SIZE: Final = 50
-"""Clients notified per event loop iteration. Each send takes 0.1 ms."""
+"""Clients notified per event loop iteration."""
 WORK_S: Final = 0.003
 """Time slice for building resources."""
 BURST_WORK_S: Final = 0.0003
@@ -297,8 +297,7 @@ class _Outlines:
     """Tracks the few instance properties that clusters, listeners and routes depend on. They rarely
     change.
 
-    Without them, an endpoint update for 100 sidecars takes 6.5 times the CPU time on a two-core
-    host.
+    Comparing them avoids rebuilding those resources for every endpoint update.
     """
 
     def __init__(self, registry: RegistryApi) -> None:

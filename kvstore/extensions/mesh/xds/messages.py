@@ -91,8 +91,7 @@ class ParsedRequest(NamedTuple):
 def read_request(payload: bytes, *, sotw: bool) -> ParsedRequest:
     """Decodes a request. Raises EtcdError if it is invalid or too large.
 
-    Without the cache of small requests, an endpoint update for 100 sidecars takes 1.5 times the CPU
-    time on a two-core host.
+    Small requests are cached, because many clients send the same acknowledgment.
     """
     return (_read_cached if len(payload) <= CACHED_REQUEST_BYTES_MAX else _read)(payload, sotw)
 
@@ -216,8 +215,7 @@ def response(
 def _head(type_url: str, revision: int, member: str, sotw: bool) -> bytes:
     """Encodes the fields that all responses of a type share at one revision.
 
-    Without the cache, an endpoint update for 100 sidecars takes 1.15 times the CPU time on a
-    two-core host.
+    Cached, because an update goes to many clients.
     """
     version, source = str(revision), ControlPlane(identifier=member)
     head = (
@@ -241,8 +239,7 @@ def _error(name: str) -> ResourceError:
 
 
 def _field(entry: CacheEntry, *, sotw: bool) -> bytes:
-    """Encodes a resource, and retains the result in a shared entry. Without that, an endpoint
-    update for 100 sidecars takes 1.35 times the CPU time on a two-core host."""
+    """Encodes a resource, and retains the result in a shared entry, for its other clients."""
     resource = entry.result.resource
     assert resource is not None
     body = Packed(type_url=resource.type, value=resource.body)

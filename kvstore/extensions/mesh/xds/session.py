@@ -287,8 +287,7 @@ class XdsSession(ABC):
     def _may_send(self, state: AckState, name: str, resource: VisibleResource) -> bool:
         """Returns whether the client has everything that a listener or route table refers to.
 
-        Without `_referenced_clusters`, adding a service to a gateway's 1,000 takes 1.4 times the
-        CPU time on a two-core host.
+        `_referenced_clusters` avoids checking every cluster of a large table again.
         """
         clusters = self.states[ResourceType.CLUSTER]
         # Clusters that the client's current version refers to are never removed, so skip them.

@@ -400,9 +400,6 @@ class XdsStream:
     def _push_endpoints(self, entry: CacheEntry) -> bool:
         """Fast path: sends an endpoint update immediately if nothing is pending. Returns whether it
         did.
-
-        Without it, an endpoint update for 100 sidecars takes 1.7 times the CPU time on a two-core
-        host.
         """
         if self._replies or not self.access.permit(entry.result, _ENDPOINTS):
             return False
@@ -503,8 +500,7 @@ class XdsStream:
     def entries_for_service(self, service: ServiceName) -> Iterator[CacheEntry]:
         """Returns the client's entries that depend on a service's instances.
 
-        Scanning the entries of a gateway with 1,000 services would take 140 times the CPU time on a
-        two-core host.
+        An index avoids scanning all entries of a client that has many.
         """
         if len(self._entries) > MANY_RESOURCES:
             return self._own_of(self._cache.dependents(service), service)

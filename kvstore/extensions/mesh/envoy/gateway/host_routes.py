@@ -215,8 +215,7 @@ def paths_for_host(
 def letters(pattern: StringMatch) -> str:
     """Returns the letters and digits that all matches start with, in lowercase.
 
-    Without the cache, a host with 50 prefix rewrites takes 1.09 times the CPU time on a two-core
-    host.
+    Cached, because each rewrite of a host looks at the same patterns.
     """
     return re.sub(r"\W", "", split_literal(pattern.regex)[0]).lower()
 
@@ -280,8 +279,7 @@ def _splits(pattern: StringMatch) -> list[tuple[str, str]]:
     """Returns the places in a path where a new slash may matter to a pattern, as regular
     expressions for the text before each place and for the start of the text after it.
 
-    Without the cache, a host with 50 prefix rewrites takes 1.6 times the CPU time on a two-core
-    host.
+    Cached, because each rewrite of a host looks at the same patterns.
     """
     found = []
     tokens = [it for it in regex_tokens(pattern.regex) if it != "$"]

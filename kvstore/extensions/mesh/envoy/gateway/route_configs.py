@@ -64,7 +64,7 @@ from kvstore.model.fields import ServiceName
 GATEWAY_HOST_CACHE_SIZE: Final = 65_536
 """Number of serialized gateway virtual hosts to cache, at about 500 bytes each."""
 SERVICES_IN_A_STEP: Final = 10
-"""Number of built-in virtual hosts to build before yielding. An uncached one takes 0.1 ms."""
+"""Number of built-in virtual hosts to build before yielding."""
 SORTED_IN_A_STEP: Final = 500
 """Number of service names to sort before yielding."""
 
@@ -377,8 +377,7 @@ def default_host(
 ) -> DefaultHost:
     """Builds a service's default virtual host, omitting the names in `taken`.
 
-    Without the cache, adding a service to a gateway's 1,000 takes 2.6 times the CPU time on a
-    two-core host.
+    Cached, because a change to one service rebuilds the whole route configuration.
     """
     names = fixed_names(service, naming.namespace, naming.suffix)
     domains = tuple(name for name in names if name not in taken)
