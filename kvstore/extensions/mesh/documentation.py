@@ -87,7 +87,7 @@ namespaces are [limited to their namespace](mesh-security.md#namespace-isolation
 ## Storage and permissions
 
 Each resource is stored at `/kvstore/mesh/KIND/NAMESPACE/NAME`, with the kind in lowercase, and has
-that key's [permissions](../how-to/authentication.md#required-permissions). If another client
+that key's [permissions](access-control.md#required-permissions). If another client
 changes a resource during `mesh apply`, the command reports the conflict and changes nothing.
 
 Members ignore a stored value that they cannot parse. If that value is a security policy, its
