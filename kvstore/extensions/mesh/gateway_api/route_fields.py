@@ -18,6 +18,7 @@ from kvstore.extensions.mesh.gateway_api.reference_fields import (
     STREAM_BACKEND,
 )
 from kvstore.extensions.mesh.gateway_api.values import Backend, RankedMatch, Route, Rule
+from kvstore.extensions.mesh.policy.expressions import is_within
 from kvstore.extensions.mesh.resources.common_types import Match, StringMatch
 from kvstore.extensions.mesh.resources.routing import (
     DEFAULT_RETRIES,
@@ -27,6 +28,7 @@ from kvstore.extensions.mesh.resources.routing import (
     Retries,
     parameter_name,
 )
+from kvstore.extensions.mesh.schema.expansion import check_expansion
 from kvstore.extensions.mesh.schema.fields import (
     Field,
     FieldError,
@@ -37,7 +39,7 @@ from kvstore.extensions.mesh.schema.fields import (
     Scalar,
     check_unique,
 )
-from kvstore.extensions.mesh.schema.formats import check_regex
+from kvstore.extensions.mesh.schema.formats import REGEX_STEPS_MAX, check_regex
 from kvstore.extensions.mesh.schema.scalars import (
     DURATION_OR_NONE,
     HEADER,
@@ -197,6 +199,12 @@ def _grpc_match(
         parts = (escape(service) or "[^/]+", escape(name) or "[^/]+")
         grouped = (f"(?:{each})" if "|" in each else each for each in parts)
         uri = StringMatch(Match.REGEX, "/{}/{}".format(*grouped))
+        if not is_within(uri.text, REGEX_STEPS_MAX):
+            raise FieldError(
+                "method",
+                f"service and method form the regular expression {uri.text:.100}, which is invalid "
+                "or too large; end each \\Q with \\E, or shorten them",
+            )
     elif name:
         uri = StringMatch(Match.EXACT, f"/{service}/{name}")
     else:
@@ -390,6 +398,8 @@ def _http_route(rules: tuple[Rule, ...] = (), **values: Any) -> Route:
 def _check_route(route: Route, present: PresentFields) -> None:
     if not route.parents:
         present.warn("parentRefs", "the route has no parent, so it has no effect")
+    copies = ((replace(rule, matches=()), it) for rule in route.rules for it in rule.matches)
+    check_expansion(copies, len(route.hostnames))
     names = [rule.http.name for rule in route.rules if rule.http.name]
     check_unique("rules", names, "duplicate rule name {}")
     if route.hostnames and all(parent.to.kind == "Service" for parent in route.parents):
