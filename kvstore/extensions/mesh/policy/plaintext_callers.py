@@ -14,6 +14,7 @@ from typing import Final
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.precedence import (
     authorization_policies_of,
+    mode_of,
     peer_authentication_of,
 )
 from kvstore.extensions.mesh.resources.access import (
@@ -21,6 +22,7 @@ from kvstore.extensions.mesh.resources.access import (
     AuthorizationPolicy,
     AuthorizationRule,
     Condition,
+    MutualTls,
     Source,
 )
 from kvstore.extensions.mesh.resources.common_types import Labels, Match, StringMatch
@@ -38,9 +40,23 @@ def workload_policies_of(
     """Returns the AuthorizationPolicies of an application's port, with the rules that they imply
     for plaintext callers."""
     found = authorization_policies_of(policies, namespace, labels)
-    if not found or peer_authentication_of(policies, namespace, labels, port).resource:
+    if not found or _has_explicit_mode(policies, namespace, labels, port):
         return found
     return [_with_implied_rules(each) for each in found]
+
+
+def _has_explicit_mode(policies: Policies, namespace: str, labels: Labels, port: int) -> bool:
+    """Returns whether a PeerAuthentication decides what happens to the port's plaintext callers.
+
+    During a rollout of modes, the newest version decides, as it does for the port's listener. An
+    earlier DISABLE counts too, because callers may still follow it.
+    """
+    chosen = [
+        peer_authentication_of(version, namespace, labels, port).resource
+        for version in policies.mtls_versions or (policies,)
+    ]
+    modes = [mode_of(each.spec, port) for each in chosen if each]
+    return chosen[-1] is not None or MutualTls.DISABLE in modes
 
 
 def _with_implied_rules(

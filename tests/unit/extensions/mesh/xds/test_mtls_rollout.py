@@ -14,8 +14,9 @@ from envoy.config.listener.v3.listener_pb2 import Listener
 
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.policy.plaintext_callers import workload_policies_of
 from kvstore.extensions.mesh.policy.policies import Policies
-from kvstore.extensions.mesh.xds.mtls_rollout import MtlsRollout
+from kvstore.extensions.mesh.xds.mtls_rollout import STAGE_S, MtlsRollout
 from tests.support.event_loops import run_simulated
 from tests.support.mesh.samples import SHOP, sidecar
 from tests.unit.extensions.mesh.builders import document
@@ -117,3 +118,31 @@ def test_other_policies_are_not_held_back() -> None:
         assert served.authorization_policies == [denial]
 
     run_simulated(main())
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        ("UNSET", "DISABLE", [False, False, False]),
+        ("DISABLE", "UNSET", [False, False, True]),
+        ("STRICT", "UNSET", [True, True, True]),
+    ],
+)
+def test_rules_on_identities_deny_only_unexpected_plaintext(before, after, expected) -> None:
+    """Another workload's DISABLE makes each of these changes take three stages."""
+    denial = document("ap", "action: DENY\nrules: [{from: [{source: {namespaces: [other]}}]}]")
+
+    def version(mode: str) -> Policies:
+        return Policies([*policies(mode, cart="DISABLE").resources, denial])
+
+    async def main() -> list[bool]:
+        rollout, stored, denies = MtlsRollout(lambda: None), version(after), []
+        await rollout.staged(version(before))
+        for _ in range(3):
+            served = await rollout.staged(stored)
+            (applied,) = workload_policies_of(served, "shop", {"app": "payment"}, 8080)
+            denies.append(applied is not denial)
+            await asyncio.sleep(STAGE_S + TICK_S)
+        return denies
+
+    assert run_simulated(main()) == expected
