@@ -580,7 +580,8 @@ def test_rendering_is_repeatable_and_contains_no_secret() -> None:
 @pytest.mark.parametrize("tool", ["helm", "argo", "kubectl"])
 def test_a_new_release_keeps_its_state(port: int, tmp_path: Path, tool: str) -> None:
     release = Release(port, f"new-{tool}", tmp_path)
-    deploy(release, tool, {})
+    values = {"persistence": {"size": "5Gi"}}  # too small for the quota of an existing release
+    deploy(release, tool, values)
     create_claim(release)
     secrets = [release.secret(each) for each in SECRETS]
     for each in secrets:
@@ -591,7 +592,7 @@ def test_a_new_release_keeps_its_state(port: int, tmp_path: Path, tool: str) -> 
     assert len(passwords["password"]) >= 32 and enables_authentication(release)
     release.report_ready()
 
-    deploy(release, tool, {"image": {"repository": "kvstore", "tag": "next"}})
+    deploy(release, tool, values | {"image": {"repository": "kvstore", "tag": "next"}})
     assert [release.secret(each) for each in SECRETS] == secrets
     assert release.secret(PASSWORDS) == passwords
     assert quota_bytes(release) == GIB
