@@ -25,7 +25,7 @@ TEMPLATE_BYTES_MAX: Final = 2 * 1024
 SELF_PRESERVATION_PERCENT: Final = 30
 SELF_PRESERVATION_AT_LEAST: Final = 3
 SELF_PRESERVATION_WINDOW_S: Final = 60.0
-SELF_PRESERVATION_HOLD_MAX_S: Final = 600.0
+SELF_PRESERVATION_HOLD_S: Final = 600.0
 """Self-preservation defaults: if more than this percentage, and at least this number, of a
 service's instances miss their heartbeats within the window, they are held for at most this long."""
 SELF_PRESERVATION_LOOKAHEAD_S: Final = 0.5

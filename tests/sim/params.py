@@ -665,10 +665,7 @@ def _self_preservation_overrides(params: Params) -> list[tuple[str, Any]]:
     settings = SelfPreservationSettings(
         enabled=True, window_s=params.guard_window_s, hold_s=params.guard_hold_s
     )
-    return [
-        ("kvstore.registry.catalog._DEFAULTS", settings),
-        ("kvstore.registry.limits.SELF_PRESERVATION_HOLD_MAX_S", float(params.guard_hold_s)),
-    ]
+    return [("kvstore.registry.catalog._DEFAULTS", settings)]
 
 
 @contextmanager

@@ -385,8 +385,8 @@ class ExpiryManager:
         self._update_settings(service)
         until_ms = _time_ms(record_fields.get("until"))
         # The hold includes the instances that were marked DOWN in the window that started it.
-        window_ms = int(tracked.self_preservation.settings.window_s * 1000)
-        first_ms = _time_ms(record_fields.get("since")) - window_ms
+        settings = tracked.self_preservation.settings
+        first_ms = _time_ms(record_fields.get("since")) - int(settings.window_s * 1000)
         held = [
             entry.lease
             for entry in self._catalog.entries(service)
@@ -397,7 +397,7 @@ class ExpiryManager:
         # The deadline is on the previous leader's clock. The local clock may be ahead of it,
         # whereas log time tends to lag.
         now_ms = min(self._member.wall_ms(), self._member.machine.clock_ms)
-        left_s = min(max(0.0, (until_ms - now_ms) / 1000), limits.SELF_PRESERVATION_HOLD_MAX_S)
+        left_s = min(max(0.0, (until_ms - now_ms) / 1000), settings.hold_s)
         tracked.self_preservation.resume(held, self._member.clock() + left_s)
         self._hold(service, held)
         self._active[service] = None

@@ -52,7 +52,7 @@ class SelfPreservationSettings:
     """At least this many instances must miss their heartbeats."""
     window_s: float = limits.SELF_PRESERVATION_WINDOW_S
     """The time window within which they must do so."""
-    hold_s: float = limits.SELF_PRESERVATION_HOLD_MAX_S
+    hold_s: float = limits.SELF_PRESERVATION_HOLD_S
     """Maximum time for which instances are held."""
 
     @classmethod

@@ -23,6 +23,7 @@ from kvstore.model.names import (
 )
 from kvstore.registry import limits
 from kvstore.registry.catalog import Catalog
+from kvstore.registry.health.self_preservation import SelfPreservation
 from kvstore.registry.registry import Registry
 from kvstore.store.statemachine import ANY_REVISION, BatchAction, BatchItem
 from tests.support.event_loops import SimulatedLoop, on_loop
@@ -449,6 +450,22 @@ async def test_self_preservation_survives_leader_change(tmp_path: Path) -> None:
         assert _all_stale(heir.catalog, 3)
         note = heir.catalog.self_preservation[PAYMENT].fields
         assert (note["since"], note["held_by"]) == (since, heir.member.config.name)
+
+
+@pytest.mark.patches
+@on_loop
+async def test_new_leader_continues_a_hold_that_is_longer_than_the_default(tmp_path: Path) -> None:
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
+        old, heir = await cluster.leader(), await cluster.follower()
+        await opt_in(old, hold_s=3600)
+        await register(old.member, *(payment(n, grace_s=0) for n in range(3)))
+        await until_async(lambda: _all_stale(heir.catalog, 3))
+        with patch.object(
+            SelfPreservation, "resume", autospec=True, side_effect=SelfPreservation.resume
+        ) as resume:
+            await old.member.cluster.move_leader(heir.member.member_id, 5.0)
+            await until_async(lambda: resume.called)
+        assert resume.call_args.args[0].until - heir.member.clock() == pytest.approx(3600, abs=60)
 
 
 @on_loop
