@@ -79,7 +79,8 @@ class MemberApi:
         return wall_clocks.median_clock_ms(self._member)
 
     def earliest_wall_ms(self) -> Awaitable[int]:
-        """Returns the earliest Unix time of the members, so that nothing is deleted too early."""
+        """Returns the earliest Unix time of the members, so that nothing is deleted too early.
+        Returns 0 unless a quorum responds."""
         return wall_clocks.earliest_clock_ms(self._member)
 
     def ages(self, trusted_s: float = 0.0) -> wall_clocks.Ages:

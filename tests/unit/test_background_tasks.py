@@ -212,6 +212,25 @@ async def test_token_is_deleted_by_the_earliest_clock(tmp_path):
 
 @pytest.mark.patches
 @on_loop
+async def test_fast_clock_deletes_nothing_while_the_other_clocks_do_not_respond(tmp_path):
+    async def too_slow(_request):
+        await asyncio.sleep(2)
+
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
+        member, follower = (await cluster.leader()).member, await cluster.follower()
+        await member.maintenance.features.demand(TEAMS)
+        user = AuthUserAddRequest(name="pay", options={"no_password": True})
+        await member.users.change(AuthChange.USER_ADD, user.SerializeToString(), MEMBER)
+        token = ["pay", "pay", b"hash", 3600, member.wall_ms() + 3_600_000]
+        await member.users.change(AuthChange.TOKEN_CREATE_EXPIRING, msgpack.packb(token), MEMBER)
+        follower.member.cluster.register_rpc("wall_clock", too_slow)
+        move_clock(member, YEAR_MS)
+        await asyncio.sleep(5)
+        assert list(member.users.state.tokens) == ["pay"]
+
+
+@pytest.mark.patches
+@on_loop
 async def test_cleanups_spare_rewritten_records(tmp_path):
     async def store_token(expires_ms):
         before = leader.member.users.state.acl.get("token/t")

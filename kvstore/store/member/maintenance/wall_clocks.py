@@ -24,26 +24,32 @@ def serve_clock(member: WritingMember) -> None:
     member.cluster.register_rpc(_CLOCK_RPC, wall_ms)
 
 
-async def _clocks_ms(member: WritingMember) -> list[int]:
-    """Returns the Unix time of each member that responds."""
-    times = []
+async def _clocks_ms(member: WritingMember) -> dict[int, int]:
+    """Returns the Unix time of each member that responds, by member ID."""
+    times = {}
     for member_id in member.cluster.connected_members:
         with suppress(EtcdError):
             response = await member.peer_rpc.call(member_id, _CLOCK_RPC, None, _CLOCK_TIMEOUT_S)
-            times.append(max(0, integer_of(response)))
-    return [*times, member.wall_ms()]
+            times[member_id] = max(0, integer_of(response))
+    return {**times, member.member_id: member.wall_ms()}
 
 
 async def median_clock_ms(member: WritingMember, near_ms: int = 0) -> int:
     """Returns the median of `_clocks_ms`, which is right if a majority of them is. Of two middle
     values, it returns the one that is closer to `near_ms`."""
-    times = await _clocks_ms(member)
+    times = (await _clocks_ms(member)).values()
     return min(median_low(times), median_high(times), key=lambda each: abs(each - near_ms))
 
 
 async def earliest_clock_ms(member: WritingMember) -> int:
-    """Returns the earliest of `_clocks_ms`, so that a fast clock deletes nothing early."""
-    return min(await _clocks_ms(member))
+    """Returns the earliest of `_clocks_ms`, so that a fast clock deletes nothing early.
+
+    Unless a quorum responds, all of those clocks may be fast. The result is then 0, a time at which
+    nothing has expired.
+    """
+    times = await _clocks_ms(member)
+    voters = {each.id for each in member.machine.members.values() if not each.is_learner}
+    return min(times.values()) if 2 * len(voters & times.keys()) > len(voters) else 0
 
 
 class Ages:
