@@ -43,9 +43,10 @@ from kvstore.errors import (
     lacks_space,
 )
 from kvstore.model.instances import Instance, encode
-from kvstore.model.names import InstanceName, instance_key
+from kvstore.model.names import SERVICES_PREFIX, InstanceName, instance_key, namespace_key
 from kvstore.pb.rpc_pb2 import (
     Compare,
+    DeleteRangeRequest,
     LeaseRevokeRequest,
     PutRequest,
     RequestOp,
@@ -62,8 +63,9 @@ from kvstore.registry.write_path import ConflictError, WritePath
 from kvstore.store.member.clients.work_account import BATCHED_WORK_BYTES, Turn, client_name
 from kvstore.store.member.results import BatchResult
 from kvstore.store.member.stages import Trace, TraceScope, current_traces
-from kvstore.store.statemachine import BatchAction, BatchFailure, BatchItem, BatchOutcome
+from kvstore.store.statemachine import MEMBER, BatchAction, BatchFailure, BatchItem, BatchOutcome
 from kvstore.store.statemachine.command import CommandKind
+from kvstore.store.statemachine.namespaces import end_of
 
 if TYPE_CHECKING:
     from kvstore.store.member.member import Member
@@ -174,6 +176,30 @@ class Writer:
         if entry.owned:
             await self._revoke_unused(entry.lease)
         return result.revision
+
+    async def delete_namespace(self, namespace: str, empty_at: int) -> bool:
+        """Deletes a namespace that was empty at the revision `empty_at`. Returns False if an
+        instance has been registered since.
+
+        The caller must have caught up. The member makes the write, because the client needs no
+        permission to read the instances.
+        """
+        key, prefix = namespace_key(namespace), SERVICES_PREFIX + f"{namespace}/".encode()
+        permit_key(self._member, key)
+        is_empty = Compare(
+            key=prefix,
+            range_end=end_of(prefix),
+            target=Compare.MOD,
+            result=Compare.LESS,
+            mod_revision=empty_at + 1,
+        )
+        delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
+        payload = TxnRequest(compare=[is_empty], success=[delete]).SerializeToString()
+        try:
+            result = await self._member.write_async(CommandKind.TXN, payload, MEMBER)
+        except EtcdError as error:
+            raise not_written(error) from None
+        return bool(TxnResponse.FromString(result.body).succeeded)
 
     async def _revoke_unused(self, lease: int) -> None:
         """Revokes a lease unless it has keys. After an error, it expires on its own."""

@@ -330,6 +330,8 @@ class RegistryService:
             self.catalog.cancel_expected(name)
         if not revision:
             raise ConflictError
+        if entry is None:
+            await self._undo_if_namespace_deleted(name, revision)
         created = revision if entry is None else entry.created
         stored = self.catalog.entry(name)
         if stored is None or stored.revision != revision:
@@ -337,6 +339,20 @@ class RegistryService:
             stored = CatalogEntry(name, value, revision, after.lease, created)
             stored.set_instance(after)
         return RegisterResult(stored, entry is None)
+
+    async def _undo_if_namespace_deleted(self, name: InstanceName, revision: int) -> None:
+        """Removes a new instance and raises NOT_FOUND if its namespace was deleted just before.
+
+        A registration is conditional only on its own key. A later deletion fails by itself, because
+        the namespace is not empty.
+        """
+        await self.catalog.wait_in_sync()
+        if not self.catalog.has_namespace(name.namespace):
+            reason = deregistered("its namespace was deleted").line
+            await self._writer.submit_one(
+                BatchItem(instance_key(name), revision, BatchAction.DELETE, reason=reason)
+            )
+            raise no_namespace(name.namespace)
 
     async def _can_reuse_lease(self, entry: CatalogEntry, requested: Instance) -> bool:
         """Returns whether the instance can reuse its lease, and renews the lease if so.
@@ -681,6 +697,11 @@ class RegistryService:
         check_label(namespace, "namespace")
         if namespace == DEFAULT_NAMESPACE:
             raise ValidationError(f"namespace {namespace!r} cannot be deleted")
+        attempt = partial(self._try_to_delete_namespace, namespace)
+        return await self.writes.run((namespace_key(namespace),), attempt, concurrent=True)
+
+    async def _try_to_delete_namespace(self, namespace: str) -> bool:
+        """Makes one attempt. Raises `ConflictError` if an instance is registered first."""
         await self._writer.catch_up()
         inside = self.catalog.service_names(namespace)
         if inside:
@@ -691,7 +712,8 @@ class RegistryService:
             )
         if not self.catalog.has_namespace(namespace):
             return False
-        await self._writer.submit((BatchItem(namespace_key(namespace), -1, BatchAction.DELETE),))
+        if not await self._writer.delete_namespace(namespace, self.catalog.revision):
+            raise ConflictError
         return True
 
     async def require_known_namespace(self, namespace: str) -> None:

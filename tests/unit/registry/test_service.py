@@ -6,6 +6,7 @@ import asyncio
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -19,6 +20,7 @@ from kvstore.registry.service import RegistryService
 from kvstore.store.statemachine import MEMBER
 from kvstore.store.statemachine.command import CommandKind
 from tests.support.event_loops import on_loop
+from tests.support.internals import runtime_of
 from tests.support.time_limits import until_async
 from tests.unit.registry.cluster import PAYMENT, Observer, payment, registry_cluster
 from tests.unit.store.member.nodes import get, grant, keep_alive, put
@@ -502,3 +504,32 @@ async def test_an_expired_instance_reports_a_problem_in_a_full_store(tmp_path, r
         assert (seen[-1].status, seen[-1].silent) == (status, False)
         assert len(registry.member.machine.leases) == 1
         assert (await service.report(ONE, Status.UP)).valid_instance.status is Status.UP
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("deletion_first", [False, True])
+@on_loop
+async def test_registration_and_deletion_of_its_namespace_do_not_both_succeed(
+    tmp_path: Path, deletion_first: bool
+) -> None:
+    async with registry_cluster(tmp_path, "a", "b") as cluster:
+        leader, follower = (await cluster.leader()).service, (await cluster.follower()).service
+        await leader.create_namespace("team")
+        await follower.catch_up()
+        requested = slow()._replace(namespace="team")
+        # The follower has checked the namespace, and its write waits until the leader's is done.
+        core = runtime_of(follower.member).core
+        with patch.object(core, "_may_propose", return_value=False):
+            if deletion_first:
+                late = asyncio.ensure_future(follower.register(requested))
+            else:
+                late = asyncio.ensure_future(follower.delete_namespace("team"))
+            await until_async(lambda: core.proposals.queued > 0)
+            await (
+                leader.delete_namespace("team") if deletion_first else leader.register(requested)
+            )
+        with pytest.raises(EtcdError, match="no namespace" if deletion_first else "is not empty"):
+            await late
+        await leader.catch_up()
+        assert leader.catalog.has_namespace("team") is not deletion_first
+        assert (leader.catalog.entry(requested.name) is None) is deletion_first
