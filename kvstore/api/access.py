@@ -82,7 +82,7 @@ class AccessApi:
         may have renewed a lease, because that can come from the leader."""
         return self._users.is_outdated(state, denial)
 
-    def try_catch_up(self) -> Awaitable[None]:
+    def try_catch_up(self) -> Awaitable[bool]:
         """Waits for the cluster's `state`, but gives up soon and raises nothing."""
         return self._users.try_catch_up()
 

@@ -40,10 +40,12 @@ from kvstore.store.member.users import (
 _BEARER: Final = "Bearer "
 _CACHE_SIZE: Final = 10_000
 """Capacity of the caches of certificate names and of signed tokens."""
+_RENEWAL_WAIT_S: Final = 0.5
+"""Leaves a client with the minimum TTL enough time to fail over."""
 _UNVERIFIED: Final = EtcdError(
     Code.UNAVAILABLE,
-    "kvstore: cannot verify the token, because this member does not know it and cannot reach a "
-    "quorum: retry, or use another endpoint",
+    "kvstore: cannot verify the token, because this member does not know it and cannot catch up "
+    "with the cluster: retry, or use another endpoint",
 )
 _AUTH_METHODS: Final = {
     AuthMethod.MEMBER: "member",
@@ -299,19 +301,27 @@ class Authenticator:
             raise LoginNotAppliedError
         return verified[0]
 
-    async def wait(self, source: CredentialSource, *, acl: bool = False) -> Principal | None:
+    async def wait(
+        self, source: CredentialSource, *, acl: bool = False, is_renewal: bool = False
+    ) -> Principal | None:
         """Like `find`, but catches up if the token may be newer than this member's state.
 
         A token is issued only after its entry has been applied on some member. After a linearizable
         read barrier, that entry is therefore either applied here or never existed. Raises
         UNAVAILABLE without a quorum, so that the client tries another member.
+
+        A renewal does not wait for a stalled member, which needs the principal to have the leader
+        keep the lease alive. The client has its token from another member, and can renew there.
         """
         find = self.find_with_acl if acl else self.find
         try:
             return find(source)
         except LoginNotAppliedError:
             pass
-        caught_up = await self.users.catch_up()
+        if is_renewal and self.auth.enabled:
+            caught_up = await self.users.try_catch_up(_RENEWAL_WAIT_S)
+        else:
+            caught_up = await self.users.catch_up()
         if not caught_up and self.auth.enabled:
             raise _UNVERIFIED
         return find(source, caught_up=True)

@@ -85,7 +85,7 @@ class OrderedSession:
         start: Callable[[bool], None],
     ) -> None:
         try:
-            principal = await self._authenticator.wait(self._writer)
+            principal = await self._authenticator.wait(self._writer, is_renewal=True)
             permitted = self._authenticator.auth.enabled
             if permitted:
                 await permit(principal)

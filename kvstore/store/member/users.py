@@ -346,9 +346,10 @@ class Users:
         """Waits for `next_round` and returns its result."""
         return await shielded(self.next_round())
 
-    async def try_catch_up(self) -> None:
+    async def try_catch_up(self, timeout_s: float = _TRY_CATCH_UP_S) -> bool:
         """Like `catch_up`, but gives up soon, for requests that a stalled member must serve."""
-        await asyncio.wait((self.next_round(),), timeout=_TRY_CATCH_UP_S)
+        done, _ = await asyncio.wait((self.next_round(),), timeout=timeout_s)
+        return any(each.result() for each in done)
 
     async def is_outdated(self, auth: AuthState, denial: Exception | None = None) -> bool:
         """Returns whether the cluster has replaced `auth`, under which a request was denied.

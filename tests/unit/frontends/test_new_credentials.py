@@ -82,7 +82,7 @@ class Cluster:
         async def requests() -> AsyncIterator[bytes]:
             yield request.SerializeToString()
 
-        if path.endswith("Watch/Watch"):
+        if path.endswith(("Watch/Watch", "LeaseKeepAlive", "HeartbeatStream")):
             call = self.calls.session(method, requests(), caller, messages.put)
         else:
             call = self.calls.stream(method, request.SerializeToString(), caller, messages.put)
@@ -186,6 +186,25 @@ async def test_jwt_of_a_new_user(tmp_path: Path) -> None:
             token = await cluster.users.log_in("al")
         principal = await cluster.frontends.apis["b"].authenticator.wait(with_token(token))
         cluster.nodes["b"].users.permit_range(principal, b"k", b"")
+
+
+@pytest.mark.parametrize("is_heartbeat", [False, True], ids=["lease", "instance"])
+@on_loop
+async def test_stalled_member_lets_a_renewal_with_a_new_token_fail_over(
+    tmp_path: Path, is_heartbeat: bool
+) -> None:
+    async with secured(tmp_path, names="ab") as cluster:
+        path, request = "/etcdserverpb.Lease/LeaseKeepAlive", rpc_pb2.LeaseKeepAliveRequest(ID=1)
+        if is_heartbeat:
+            path = "/kvstore.registry.v1.Registry/HeartbeatStream"
+            request = registry_pb2.HeartbeatRequest(leases=[1])
+        async with cluster.lagging():
+            root = with_token(await cluster.users.long_lived_token("root"))
+            with pytest.raises(EtcdError, match="cannot verify the token") as raised:
+                async with asyncio.timeout(1):  # Half of the minimum TTL.
+                    await cluster.first_message(path, request, root)
+        assert raised.value.code is Code.UNAVAILABLE
+        assert await cluster.first_message(path, request, root)
 
 
 def ui_app(context: ExtensionContext) -> Application:

@@ -238,7 +238,7 @@ class _KeepAliveSession(OrderedSession):
 
     async def _renew_after_login(self, renewal: _Renewal) -> None:
         try:
-            principal = await self._authenticator.wait(self._writer)
+            principal = await self._authenticator.wait(self._writer, is_renewal=True)
         except EtcdError as error:
             self.fail(error)
         else:
