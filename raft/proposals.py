@@ -3,7 +3,8 @@
 A forwarded proposal is appended in the term in which it was sent, or never. Once an entry of a
 later term is committed, the sender can therefore determine the outcome from its own log. During a
 leadership transfer, or while too much data is uncommitted, the leader holds forwarded proposals in
-order until it can append them or its term ends.
+order until it can append them or its term ends. It never appends one after a later one from the
+same sender.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ from kvstore.store.member.timing import Timing, timeout_error
 from kvstore.store.member.writes.proposals import Pending, Proposals, RequestIds
 from kvstore.store.member.writes.quota_tracker import QuotaTracker
 from kvstore.store.statemachine import ApplyResult, Principal, StateMachine
-from kvstore.store.statemachine.auth.principal import is_member
+from kvstore.store.statemachine.auth.principal import MEMBER, is_member
 from kvstore.store.statemachine.command import CommandKind, encode, encode_as
 from kvstore.store.statemachine.features import AUTH, ZOOKEEPER, ZOOKEEPER_DISABLED
 from kvstore.store.storage.wal.log import WalBatch
@@ -197,6 +197,9 @@ class MemberCore:
         self._hold_writes = False
         self._full_at: int | None = None
         """The commit index at which Raft last rejected proposals because its log was full."""
+        self._may_have_lost_writes = False
+        self._probe_id = 0
+        """The request ID of the latest write that probes for lost ones."""
         self._stopped = False
 
     def _is_renewable(self, lease_id: int) -> bool:
@@ -436,6 +439,30 @@ class MemberCore:
         if messages:
             self.lost_leader.on_message(messages[0].sender)
 
+    def report_unreachable(self, peer_id: int) -> None:
+        """Reports that messages to a peer may have been lost."""
+        self.raft.report_unreachable(peer_id)
+        if self.leader_id in (peer_id, NO_NODE):
+            self._may_have_lost_writes = True
+
+    def _probe_for_lost_writes(self) -> None:
+        """Forwards an empty transaction, which reveals the lost writes (see `writes.proposals`)."""
+        proposals = self.proposals
+        proposals.settle(self._probe_id)
+        if self.is_leader or not proposals.has_in_flight():
+            return
+        request_id = self._probe_id = proposals.new_id()
+        if AUTH in self.machine.features:
+            data = encode_as(MEMBER.packed, CommandKind.TXN, request_id, b"")
+        else:
+            data = encode(CommandKind.TXN, request_id, b"")
+        proposals.wait(request_id, self._probed, self.clock()).term = self.term
+        proposals.enqueue(request_id, data)
+
+    def _probed(self, result: ApplyResult | None, _error: EtcdError | None) -> None:
+        if result is not None:
+            self.proposals.requeue_overtaken(result.request_id)
+
     def tick(self) -> None:
         """Advances Raft's timers by one tick, and fails the requests that have timed out."""
         now = self.clock()
@@ -453,6 +480,9 @@ class MemberCore:
         for pending in self.proposals.expired(now):
             self.failed_proposals += 1
             pending.done(None, self._timeout_error(pending))
+        if self._may_have_lost_writes and self.lost_leader.in_contact():
+            self._may_have_lost_writes = False
+            self._probe_for_lost_writes()
         self.rounds.tick(now, has_leader=self.leader_id != NO_NODE, is_leader=self.is_leader)
         self.applier.tick()
         is_led = self.leader_id != NO_NODE and self.raft.ticks_since_leader <= _LED_TICKS

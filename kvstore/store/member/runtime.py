@@ -256,7 +256,7 @@ class MemberRuntime:
             snapshot_dir=opened.files.snapshot_dir,
             received_store=opened.files.received_store,
             on_messages=lambda arrived: self.loop.receive(self.disk_monitor.admitted(arrived)),
-            on_unreachable=lambda peer_id: self.core.raft.report_unreachable(peer_id),
+            on_unreachable=lambda peer_id: self.core.report_unreachable(peer_id),
             on_snapshot=lambda message, path: self.installer.received(message, path),
             prepare_snapshot=lambda meta, path: self.installer.prepare(meta, path),
             on_snapshot_offered=lambda size, transfer: self.installer.offered(size, transfer),

@@ -16,6 +16,11 @@ timeout its outcome is unknown: it may still be applied.
 This needs no cooperation from the old leader, which may have crashed or run another version, but it
 requires seeing every applied entry. If a snapshot replaces the state, it is unknown whether it
 includes the in-flight writes, so they are not proposed again.
+
+**The same goes for a write that is lost on its way to the leader.** A leader never appends a
+forwarded write after one that was sent later (`raft.proposals`). When a later write is applied, the
+earlier ones that are still pending can therefore never commit. A follower whose messages may have
+been lost sends an empty write for this purpose (`MemberCore.report_unreachable`).
 """
 
 from __future__ import annotations
@@ -259,22 +264,39 @@ class Proposals:
         self.retained_bytes += size_bytes
 
     def requeue_lost(self, term: int) -> None:
-        """Requeues the writes of earlier terms that are still pending after `term` was applied.
+        """Requeues the writes of earlier terms that are still pending after `term` was applied."""
+        proposed = self._proposed
+        if proposed and proposed[0].term < term:
+            self._requeue(sum([each.term < term for each in proposed]))
+        self._discard_completed()
 
-        They go to the head of the queue. A membership change, which has no data here, fails
-        instead, because its caller must validate it again.
+    def requeue_overtaken(self, request_id: int) -> None:
+        """Requeues the writes that were proposed before an applied one, and are still pending."""
+        for position, each in enumerate(self._proposed):
+            if any(write[0] == request_id for write in each.chunk):
+                self._requeue(position)
+                return
+
+    def _requeue(self, count: int) -> None:
+        """Returns the pending writes of the oldest `count` chunks to the head of the queue.
+
+        A membership change, which has no data here, fails instead, because its caller must validate
+        it again.
         """
         lost: list[tuple[int, bytes]] = []
-        while self._proposed and self._proposed[0].term < term:
-            _, chunk, size_bytes = self._proposed.popleft()
-            self.retained_bytes -= size_bytes
-            lost += [write for write in chunk if write[0] in self._pending]
-        if lost:
-            self.put_back([write for write in lost if write[1]])
-            for request_id, data in lost:
-                if not data:
-                    self._remove(request_id).done(None, PROPOSAL_DROPPED)
+        for _ in range(count):
+            oldest = self._proposed.popleft()
+            self.retained_bytes -= oldest.size_bytes
+            lost += [write for write in oldest.chunk if write[0] in self._pending]
+        self.put_back([write for write in lost if write[1]])
+        for request_id, data in lost:
+            if not data:
+                self._remove(request_id).done(None, PROPOSAL_DROPPED)
+
+    def has_in_flight(self) -> bool:
+        """Returns whether a proposed write is still pending, and could be requeued."""
         self._discard_completed()
+        return bool(self._proposed)
 
     def _discard_completed(self) -> None:
         """Discards the chunks whose writes have all completed.

@@ -45,6 +45,46 @@ def test_a_write_forwarded_to_a_leader_that_dies_is_proposed_again() -> None:
     assert versions(cluster, b"k") == [1, 1]
 
 
+@pytest.mark.parametrize("arrives", ["never", "early", "late"])
+def test_write_on_a_broken_connection_is_applied_once(arrives: str) -> None:
+    cluster = Cluster()
+    leader = cluster.elect()
+    follower = others(cluster, leader)[0]
+    write = cluster.put(follower, b"k")
+    follower.work()
+    message = cluster.network.popleft()
+    assert isinstance(message, ForwardProposal)
+    follower.core.report_unreachable(leader.id)
+    follower.core.tick()
+    if arrives == "early":
+        leader.core.receive([message])
+    cluster.tick()
+    if arrives == "late":
+        leader.core.receive([message])
+    cluster.tick()
+    assert write.value.revision == 2
+    assert versions(cluster, b"k") == [1, 1, 1]
+    assert leader.core.is_leader
+
+
+def test_lost_probe_is_sent_again_and_an_idle_follower_sends_none() -> None:
+    cluster = Cluster()
+    leader = cluster.elect()
+    follower = others(cluster, leader)[0]
+    write = cluster.put(follower, b"k")
+    for _ in range(3):
+        follower.work()
+        assert isinstance(cluster.network.popleft(), ForwardProposal)
+        follower.core.report_unreachable(leader.id)
+        follower.core.tick()
+    cluster.tick()
+    assert write.value.revision == 2
+    last_index = leader.core.raft.last_index
+    follower.core.report_unreachable(leader.id)
+    cluster.tick(80)
+    assert (leader.core.raft.last_index, follower.core.failed_proposals) == (last_index, 0)
+
+
 def test_writes_during_a_transfer_wait_for_the_next_leader() -> None:
     cluster = Cluster()
     leader = cluster.elect()
