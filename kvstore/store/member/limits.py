@@ -329,6 +329,9 @@ JOIN_RETRY_S = 0.3
 BOOTSTRAP_WAIT_S = 0.5
 """The time that an initial member waits for unresponsive members, which may have data."""
 
+RESTART_CHECK_S = 1.0
+"""The time that a restarting member waits for a peer to confirm that it has run before."""
+
 WAITING_LOG_DELAY_S = 1.0
 WAITING_LOG_INTERVAL_S = 60.0
 """The delay before a starting member logs what it is waiting for, and the repeat interval."""

@@ -36,6 +36,7 @@ from kvstore.store.member.data.force_new_cluster import forced_start
 from kvstore.store.member.data.log_repair import how_to_salvage
 from kvstore.store.member.data.member_files import MemberFiles
 from kvstore.store.member.data.recovery import RaftStartState, recover
+from kvstore.store.member.data.second_bootstrap import reject_second_bootstrap
 from kvstore.store.member.errors import (
     ConfigurationError,
     DataDirUnusableError,
@@ -290,7 +291,10 @@ async def _restart(
     config: MemberConfig, host: Host, files: MemberFiles, worker: Worker, network: PeerNetwork
 ) -> OpenedMember:
     wal, start, machine = await worker.run(lambda: recover(files, config))
-    await ConflictMarker(config, host, worker, wal.identity.member_id).check()
+    marker = ConflictMarker(config, host, worker, wal.identity.member_id)
+    await marker.check()
+    if not machine.incarnation.id:  # The handshake keeps the members of a restored cluster apart.
+        await reject_second_bootstrap(network, wal.identity, machine.members, marker)
     if start.repair_term:
         await _pace_repair(config, files, await worker.run(files.was_forced))
     if config.force_new_cluster:

@@ -329,6 +329,33 @@ async def test_cluster_bootstraps_again_after_all_data_is_lost(tmp_path: Path) -
                 await nodes.stop_all()
 
 
+@on_loop
+async def test_member_with_the_original_data_does_not_join_a_second_bootstrap(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path, *"abc") as nodes:
+        await published(nodes, "c")
+        await put(nodes.by_name["c"], b"original")
+    nodes = Nodes(tmp_path)
+    for name in "ab":
+        shutil.rmtree(tmp_path / name)
+    await asyncio.gather(*(nodes.start(name, nodes.urls(*"abc")) for name in "ab"))
+    await put(await nodes.leader(), b"new")
+    with pytest.raises(NotAMemberError, match="bootstrapped the cluster again"):
+        await nodes.start("c", nodes.urls(*"abc"))
+    await nodes.stop_all()
+
+    nodes = Nodes(tmp_path)
+    with pytest.raises(NotAMemberError, match="as an earlier start detected"):
+        await nodes.start("c", nodes.urls(*"abc"))
+    (marker,) = (tmp_path / "c" / "member").glob("superseded-*")
+    marker.unlink()
+    survivor = await nodes.start("c", nodes.urls(*"abc"), force_new_cluster=True)
+    await nodes.leader()
+    assert (await get(survivor, b"original")).count == 1
+    await nodes.stop_all()
+
+
 VOTERS = tuple(
     MemberRecord(number, f"n{number}", (f"http://n{number}:2380",)) for number in range(1, 5)
 )
