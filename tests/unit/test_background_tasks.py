@@ -97,7 +97,7 @@ WITHOUT_SUCH_TASKS = {
     *("extensions/mesh/ext_authz/grant_server.py", "extensions/mesh/ext_authz/usage_recorder.py"),
     "server/root_password.py",
     # Their `MEMBER` is a kind of certificate.
-    *("cli/commands/cert.py", "server/local.py"),
+    *("cli/tls_examples.py", "server/local.py"),
 }
 
 
