@@ -337,8 +337,10 @@ class CatalogEndpoints:
 
     async def _deregister(self, req: ConsulRequest) -> ConsulResult:
         body = read(CATALOG_DEREGISTRATION, await req.object())
-        self._check_datacenter(body)
         node = body.get("Node", "")
+        if secret := req.request.headers.get(SECRET_HEADER):  # the client is not authenticated
+            return await self._withdraw(node, body.get("ServiceID", ""), secret)
+        self._check_datacenter(body)
         if not node:
             raise server_error("Must provide node")
         found = True
@@ -353,6 +355,15 @@ class CatalogEndpoints:
         if not found and not self._registrar.authorizer.allows("node", node):
             kind = "Service" if body.get("ServiceID") else "Check"
             raise server_error(f"Unknown {kind.lower()} ID '{body[kind + 'ID']}'")
+        return _TRUE
+
+    async def _withdraw(self, name: str, service_id: str, secret: str) -> ConsulResult:
+        if not await self._registrar.withdraw(name, agent_id(name, secret), service_id):
+            raise ApiError(
+                HTTPStatus.FORBIDDEN,
+                f"Permission denied: this secret may not deregister {service_id or name!r:.100}; "
+                "a node's secret applies only to the services of that node",
+            )
         return _TRUE
 
 

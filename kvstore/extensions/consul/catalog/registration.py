@@ -595,6 +595,24 @@ class Registrar:
         finally:
             PRINCIPAL.reset(previous)
 
+    async def withdraw(self, name: str, id_: str, service_id: str) -> bool:
+        """Deregisters a service without the client's permissions. Returns False unless its node has
+        the ID, to which the client has proved its right.
+
+        That client could otherwise only end its heartbeats, which fails all of the node's services
+        and eventually removes them.
+        """
+        previous = PRINCIPAL.set(MEMBER)
+        try:
+            await self.catch_up()
+            node = self._keys.nodes.get(name)
+            if not service_id or node is None or node.id != id_:
+                return False
+            await self.deregister_for_agent(name, service_id)
+            return True
+        finally:
+            PRINCIPAL.reset(previous)
+
     async def deregister_node(self, node: str) -> None:
         """Deregisters a node with all its services and checks."""
         await self.catch_up()

@@ -74,7 +74,7 @@ class _Endpoint:
         self.name = name
         self.is_public = path.startswith("status/")
         """As in Consul, the status needs no token."""
-        self.takes_heartbeats = path == "catalog/register"
+        self.takes_node_secret = path in ("catalog/register", "catalog/deregister")
         self.is_essential = is_essential(line, path)
 
 
@@ -147,9 +147,9 @@ class Router(AuthenticatedApi):
         handler, req = endpoint.handler, ConsulRequest(request, endpoint.name, self._require_user)
         if req.has_parameters:
             self._check(req)
-        # The handler of a heartbeat verifies its secret.
-        is_heartbeat = endpoint.takes_heartbeats and bool(request.headers.get(SECRET_HEADER))
-        access = Access.OPEN if is_heartbeat or endpoint.is_public else Access.ACL
+        # The handler verifies a node's secret.
+        has_secret = endpoint.takes_node_secret and bool(request.headers.get(SECRET_HEADER))
+        access = Access.OPEN if has_secret or endpoint.is_public else Access.ACL
         return Route(
             lambda client: self._serve(handler, req, client),
             access,

@@ -3,7 +3,8 @@
 One task writes the differences, each with the token of its definition. A blocking query reports
 changes by others, such as a snapshot restore. Heartbeats keep `serfHealth` passing; if they stop,
 the members mark the node's services as critical and invalidate its sessions. They carry the node's
-secret, so they outlast the agent's token. While another agent has the node, nothing is written.
+secret, so they outlast the agent's token. The secret also withdraws a service whose failure or
+removal no token can report. While another agent has the node, nothing is written.
 """
 
 from __future__ import annotations
@@ -339,7 +340,9 @@ class CatalogSync:
                 self._services[id_], service.is_pending = dict(service.row), False
             elif any(map(self._is_unreported_failure, self._state.checks_of(id_))):
                 # Its token may have expired. The agent's can remove a service, but not update it.
-                await self._deregister({"ServiceID": id_}, removal_of(service).tokens)
+                removal = removal_of(service)
+                if await self._deregister({"ServiceID": id_}, removal.tokens):
+                    self._services.pop(id_, None)
 
     async def _write_checks(
         self, what: str, body: Row, checks: Sequence[LocalCheck], tokens: Sequence[Credential]
@@ -401,11 +404,14 @@ class CatalogSync:
         kinds = "ServiceID", "CheckID"
         keys = [(kind, row[kind]) for row in rows for kind in kinds if row.get(kind)]
         replayed = [each.token for each in map(self._state.replaying.get, keys) if each]
+        credentials = [(token, "") for token in dict.fromkeys(replayed or tokens)]
+        if self._is_own_service(body.get("ServiceID", "")) and not replayed:
+            credentials.append((self.tokens.agent, self._state.node_secret))
         last_error = ""
-        for token in dict.fromkeys(replayed or tokens):
+        for token, secret in credentials:
             try:
                 await self._members.call(
-                    "PUT", f"catalog/{verb}", token, {**body, "Node": self.node.name}
+                    "PUT", f"catalog/{verb}", token, {**body, "Node": self.node.name}, secret=secret
                 )
                 return True
             except NoMemberError:
@@ -413,10 +419,14 @@ class CatalogSync:
             except ApiError as error:
                 if error.text.startswith("Unknown check ID"):  # it is already removed
                     return True
-                last_error = error.text
+                last_error = last_error if secret else error.text
         self._failed_keys.update(keys)
         self._problems.add(f"cannot {verb} {what}: {last_error}")
         return False
+
+    def _is_own_service(self, id_: str) -> bool:
+        """Returns whether a service is or was defined here, so that the secret may withdraw it."""
+        return id_ in self._state.services or ("ServiceID", id_) in self._state.removed
 
     def _node_row(self) -> Row:
         row = {**node_row(self.node, ""), "ID": self.node.id}

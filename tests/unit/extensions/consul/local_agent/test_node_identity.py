@@ -299,8 +299,63 @@ async def test_a_restart_without_the_agents_token_revives_nothing(tmp_path, meth
             assert not host.state.removed
 
 
+@pytest.mark.integration
+@pytest.mark.parametrize("is_removed", [False, True], ids=["failed", "removed"])
 @on_loop
-async def test_a_secret_permits_only_heartbeats_and_is_not_stored(tmp_path):
+async def test_a_host_without_any_token_withdraws_only_the_affected_service(tmp_path, is_removed):
+    async with secured(tmp_path) as root:
+        own = await identity_token(root, NodeIdentities=[{"NodeName": "host", "Datacenter": "dc1"}])
+        identities = {"ServiceIdentities": [{"ServiceName": "web"}, {"ServiceName": "db"}]}
+        app = await identity_token(root, **identities)
+        host = Host(root, tmp_path, tokens=(own["SecretID"], app["SecretID"]))
+
+        async def has_failed():
+            return not await host.is_passing()
+
+        async with host.running(
+            services=[LocalService({"Service": "db", "Token": app["SecretID"]})]
+        ):
+            await until_async(host.is_passing)
+            session = await new_session(root, Node="host")
+            assert (await root.request("DELETE", f"acl/token/{own['AccessorID']}")).status == 200
+            await root.put(f"acl/token/{app['AccessorID']}", {})
+            await host.stays_passing()
+            if is_removed:
+                host.state.update(without_services=["web"])
+            else:
+                host.verdict = ProbeVerdict.CRITICAL
+            await until_async(has_failed, "the service is withdrawn", 2 * TTL_S)
+            host.verdict = ProbeVerdict.PASSING
+            await asyncio.sleep(2 * TTL_S)
+            assert await has_failed()
+            assert await root.get("health/service/db?passing")
+            assert await root.get(f"session/info/{session}")
+            if not is_removed:
+                await root.put(f"acl/token/{app['AccessorID']}", identities)
+                await until_async(host.is_passing, "its token restores it", 60)
+
+
+@on_loop
+async def test_a_secret_withdraws_only_the_services_of_its_node(tmp_path):
+    async with secured(tmp_path) as root:
+        for name in ("host", "other"):
+            body = {**NODE, "Node": name, "ID": agent_id(name, f"of-{name}"), "AgentTTL": "1h"}
+            await root.put("catalog/register", body | {"Service": {"Service": "web"}})
+        holder = with_token(root, "")(**{SECRET_HEADER: "of-host"})
+        for body in (
+            {"Node": "other", "ServiceID": "web"},
+            {"Node": "unknown", "ServiceID": "web"},
+            {"Node": "host", "CheckID": "serfHealth"},
+            {"Node": "host", "AntiEntropy": True},
+        ):
+            assert (await holder.rejected("catalog/deregister", body))[0] == 403
+        await holder.put("catalog/deregister", {"Node": "host", "ServiceID": "web"})
+        assert [each["Node"] for each in await root.get("catalog/service/web")] == ["other"]
+        assert len(await root.get("catalog/nodes")) == 2
+
+
+@on_loop
+async def test_a_secret_registers_nothing_and_is_not_stored(tmp_path):
     async with secured(tmp_path) as root:
         secret, id_ = "the-secret", agent_id("host", "the-secret")
         await root.put("catalog/register", {**NODE, "ID": id_, "AgentTTL": "1h"})
