@@ -13,6 +13,9 @@ Invariants:
 3. Cached responses are invalidated before a topic advances. They also contain `ModifyIndex`, which
    alone advances no topic, so they have their own dependencies.
 4. Responses depend only on the stored data, not on the order in which it was indexed.
+5. A change of a node can be indexed before an earlier change of an instance, and then misses the
+   topics that the instance brings to the node. So an instance advances its topics at least to the
+   last indexed change of a node.
 """
 
 from __future__ import annotations
@@ -206,6 +209,8 @@ class ConsulView:
         self._nodes: dict[str, _NodeIndex] = {}
         """The nodes that have services, by name."""
         self._node_names: list[str] | None = None
+        self._node_revision = 0
+        """The revision of the last indexed change to a node record."""
         self.node_rows: dict[str, bytes] = {}
         """The JSON of the nodes that have been listed since they last changed."""
         self.failing: dict[str, dict[InstanceName, None]] = {}
@@ -330,7 +335,7 @@ class ConsulView:
         for delta in deltas:
             name = delta.name
             if name.namespace == DEFAULT_NAMESPACE:
-                self._index(name, delta.after, delta.revision)
+                self._index(name, delta.after, max(delta.revision, self._node_revision))
 
     def _advance_all(self) -> None:
         """A client may have seen a state of the gap on another member, and must not block on it."""
@@ -504,6 +509,7 @@ class ConsulView:
         node = after or before
         assert node is not None
         name = node.name
+        self._node_revision = max(self._node_revision, revision)
         services = {each.service for each in self._nodes.get(name, _NONE).names()}
         topics: set[Topic] = {topic_of("node", name)}
         if before is None or after is None:

@@ -69,6 +69,24 @@ async def reset(api: ConsulClient) -> None:
         await api.put(DEREGISTER, {"Node": node["Node"]})
 
 
+@pytest.mark.parametrize("path", ["health/service/web", "catalog/service/web"])
+@on_loop
+async def test_a_query_misses_no_change_of_a_node_that_arrived_with_its_service(
+    tmp_path: Path, path: str
+) -> None:
+    async with serving(tmp_path, "a", "b") as api:
+        world = api.opened.world
+        names = {each: name for name, each in world.registries.items()}
+        leader, follower = names[await world.leader()], names[await world.follower()]
+        await api(follower).get(path)
+        async with lagging(world.registries[follower]):
+            await api(leader).put(REGISTER, WEB)
+            index = await api(leader).index(path)
+            await api(leader).put(REGISTER, {**NODE, "NodeMeta": {"rack": "2"}})
+        await api(follower).get(path)
+        assert await api(follower).index(f"{path}?index={index}&wait=5s") > index
+
+
 @pytest.mark.integration
 @on_loop
 async def test_the_last_acknowledged_write_takes_effect(tmp_path: Path) -> None:
