@@ -346,7 +346,7 @@ class ServiceReader:
             return index
         query = req.request.query
         key = (
-            req.request.path,
+            req.request.line.encoded_path,
             rules_of(req.permissions) or req.permissions,
             self._near(req),
             *((name, text) for name, text in query.items() if name not in _NON_CACHE_KEY_PARAMS),

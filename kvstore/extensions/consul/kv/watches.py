@@ -166,7 +166,8 @@ class KeyWatches:
         self._drop_results(scope, min_revision)
         auth = self._access.state
         query = [each for each in req.request.query.items() if each[0] not in _NON_CACHE_KEY_PARAMS]
-        key = (auth, rules, req.request.path, *sorted(query, key=itemgetter(0)))
+        path = req.request.line.encoded_path  # decoding makes `%FF` and `%25FF` equal
+        key = (auth, rules, path, *sorted(query, key=itemgetter(0)))
         # The build has the permissions of its first request, which a change to users may take away.
         try:
             result = await self._results.load(key, (scope, self._results), partial(_sized, build))

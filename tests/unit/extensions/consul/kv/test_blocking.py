@@ -194,3 +194,13 @@ async def test_an_old_index_does_not_make_a_read_stale(tmp_path: Path) -> None:
             after = await frontends.get(f"/v1/{path}", member=follower)
             assert after.body != before.body, path
             assert index_of(after) > index_of(before), path
+
+
+@on_loop
+async def test_keys_that_look_alike_when_decoded_share_no_response(tmp_path: Path) -> None:
+    async with http_frontends(tmp_path, make_app) as frontends:
+        node = next(iter(frontends.world.nodes.by_name.values()))
+        await put(node, b"/consul/kv/\xff", b"byte")
+        await put(node, b"/consul/kv/%FF", b"text")
+        assert (await frontends.get("/v1/kv/%FF?raw&index=1")).body == b"byte"
+        assert (await frontends.get("/v1/kv/%25FF?raw&index=1")).body == b"text"
