@@ -47,7 +47,7 @@ evicted topic."""
 WAKEUPS_PER_ITERATION: Final = 20
 """The tasks, such as those that monitor sessions, that a change wakes per event loop iteration."""
 INDEXED_PER_ITERATION: Final = 100
-"""Changed instances indexed per event loop iteration. Each takes about 50 µs."""
+"""Changed instances indexed per event loop iteration."""
 
 WATCH_BATCH_MESSAGES: Final = 100
 WATCH_BATCH_BYTES: Final = 1024 * 1024
@@ -60,7 +60,7 @@ PARSED_ROW_FACTOR: Final = 4
 JOINED_INLINE_BYTES_MAX: Final = 1024 * 1024
 """Larger lists are joined in a thread."""
 INLINE_RENDER_INSTANCES_MAX: Final = 50
-"""Lookups of larger services are built in time slices. An instance takes about 50 µs."""
+"""Lookups of larger services are built in time slices."""
 
 VALUE_BYTES_MAX: Final = 512 * 1024
 """Maximum size of a KV value."""

@@ -2,8 +2,6 @@
 
 These are the most frequent lookups. Each instance's JSON is cached, so after a change only the
 changed instances are rendered again, and queries that select differently share the work.
-
-Without the cached rows, `health-filter` takes 2.1 times the CPU time on a two-core host.
 """
 
 from __future__ import annotations

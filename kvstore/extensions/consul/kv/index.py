@@ -7,8 +7,6 @@ always at the member's revision.
 The first request starts loading it. While its indexer is not ready, and if the data exceeds
 `INDEX_BYTES_MAX`, the methods return None, and the caller reads the store. They do not check
 permissions.
-
-Without the index, `kv-recurse-uncached` takes 2.3 times the CPU time on a two-core host.
 """
 
 from __future__ import annotations

@@ -651,7 +651,7 @@ def _deletes(found: StoredEntry, key: bytes, prefix: bytes) -> list[bytes]:
     ]
 
 
-# These return fields of a TxnRequest. Building its messages would take ten times as long.
+# These return fields of a TxnRequest. Building its messages would be much slower.
 
 _EMPTY_PUT_COST: Final = put_cost(PutRequest())
 _CREATE: Final = Compare(target=Compare.CREATE, create_revision=0).SerializeToString()[:-1]

@@ -185,7 +185,7 @@ def lease_of(session_id: str) -> int:
     if not session_id:
         return 0
     try:
-        is_canonical = _CANONICAL_ID.fullmatch(session_id)  # `UUID` takes three times as long
+        is_canonical = _CANONICAL_ID.fullmatch(session_id)  # faster than `UUID`
         return int(
             session_id[19:23] + session_id[24:] if is_canonical else UUID(session_id).hex[16:], 16
         )
