@@ -30,8 +30,8 @@ ALIVE: Final = "serfHealth"
 MAINTENANCE: Final = "_node_maintenance"
 TTL_PREFIX: Final = CONSUL_CATALOG_PREFIX + b"ttl/"
 SECRET_HEADER: Final = "X-Kvstore-Node-Secret"
-"""Takes the place of a token. It makes `catalog/register` a heartbeat, and lets `catalog/deregister`
-withdraw a service of the node."""
+"""Takes the place of a token. It makes `catalog/register` a heartbeat, and lets
+`catalog/deregister` withdraw a service of the node."""
 _MARK_DIGITS: Final = 6
 
 
