@@ -290,8 +290,9 @@ async def test_every_view_with_few_and_many_services(tmp_path: Path, services: i
             assert await tab.run("document.querySelectorAll('li').length") < 60
             firsts = []
             for _ in range(5):
+                await tab.run("window.isFormerPage = true")
                 await tab.call("Page.reload", ignoreCache=True)
-                firsts.append(await tab.until("window.seenAt"))
+                firsts.append(await tab.until("!window.isFormerPage && window.seenAt"))
             changes = []
             for at in range(5):
                 before = time.time() * 1000

@@ -82,8 +82,18 @@ export class Tree {
       if (children.length >= wanted && children.at(-1).order >= bytesOf(target)) break;
     }
     folder.wanted = Math.max(folder.wanted, children.length);
+    this.#closeUnlisted(prefix, children);
     this.#descend(folder, children, target);
     return { children, hasMore };
+  }
+
+  /** Collapses the folders that were deleted or became unreadable, which nobody could collapse. */
+  #closeUnlisted(prefix, children) {
+    const folders = children.filter((each) => each.isFolder);
+    for (const path of this.#open.keys()) {
+      const isBelow = path !== prefix && path.startsWith(prefix);
+      if (isBelow && !folders.some((each) => path.startsWith(each.path))) this.close(path);
+    }
   }
 
   /** Expands the folder that leads to the target, or that was the only child at first. */
