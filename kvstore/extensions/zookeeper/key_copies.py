@@ -68,6 +68,7 @@ class ZooKeeperKeyOwner(KeyOwner):
             Row.of(tree.sessions, Excluded(_SESSION), b""),
             Row.of(tree.ephemerals, Excluded(_SESSION, derived=True), b""),
             Row.of(tree.owners, Excluded(_SESSION, derived=True), b""),
+            Row.of(tree.writers, Excluded("maintained by the registry bridge", derived=True), b""),
         )
 
     def select(self, path: str) -> tuple[bytes, Callable[[bytes], bool]]:

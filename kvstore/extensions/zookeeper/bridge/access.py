@@ -6,19 +6,30 @@ tree have in common.
 
 from __future__ import annotations
 
-from kvstore.model.fields import InstanceName, ServiceName
-from kvstore.model.names import instance_key, service_prefix
+from typing import Final
+
+from kvstore.model.fields import DEFAULT_NAMESPACE, InstanceName, ServiceName
+from kvstore.model.names import SERVICES_PREFIX, instance_key, service_prefix
 from kvstore.registry.authorization import may_read
 from kvstore.store.statemachine.auth.permissions import UserPermissions
 from kvstore.store.statemachine.auth.principal import AuthMethod, Principal
 from kvstore.store.statemachine.auth.state import AuthState
 
+type Ranges = tuple[tuple[bytes, bytes], ...]
+
+_INSTANCES_START: Final = SERVICES_PREFIX + f"{DEFAULT_NAMESPACE}/".encode()
+_INSTANCES_END: Final = _INSTANCES_START[:-1] + b"0"
+"""The keys of the instances that nodes can become."""
+
 
 class BridgeAccess:
     """The users that can read or write any key of the tree. Administrators are omitted."""
 
-    def __init__(self, prefix: bytes) -> None:
+    def __init__(self, prefix: bytes, revision: int) -> None:
+        self.changed_revision = revision
+        """A revision of the store after which users and roles have not changed."""
         self._prefix = prefix
+        self._enabled = False
         self._auth: AuthState | None = None
         self._readers: dict[str, UserPermissions] = {}
         self._writers: dict[str, UserPermissions] = {}
@@ -28,8 +39,8 @@ class BridgeAccess:
         if auth is self._auth:
             return False
         self._auth = auth
-        before = self._readers, self._writers
-        self._readers, self._writers = {}, {}
+        before = self._enabled, self._readers, self._writers
+        self._enabled, self._readers, self._writers = auth.enabled, {}, {}
         end = self._prefix[:-1] + b"0"  # The prefix ends in "/", and "0" is the next byte.
         for user in auth.users if auth.enabled else ():
             permissions = auth.permissions(Principal(AuthMethod.CERTIFICATE, user))
@@ -38,7 +49,26 @@ class BridgeAccess:
                     self._readers[user] = permissions
                 if permissions.in_tree.writable.within(self._prefix, end):
                     self._writers[user] = permissions
-        return (self._readers, self._writers) != before
+        return (self._enabled, self._readers, self._writers) != before
+
+    def is_writer(self, user: str) -> bool:
+        """Returns whether a user can write nodes, even as an administrator."""
+        auth = self._auth
+        return auth is not None and (
+            not auth.enabled or auth.is_admin(user) or user in self._writers
+        )
+
+    def restricted_writers(self) -> dict[str, Ranges]:
+        """Returns the users that can write nodes but may not register every instance, each with the
+        keys of the instances that it may register."""
+        return {
+            user: tuple(
+                (start, end or _INSTANCES_END)
+                for start, end in each.writable.within(_INSTANCES_START, _INSTANCES_END)
+            )
+            for user, each in self._writers.items()
+            if not each.writable.covers(_INSTANCES_START, _INSTANCES_END)
+        }
 
     def denied_writer(self, name: InstanceName) -> str | None:
         """Returns a user that can write nodes but may not register this instance."""

@@ -21,6 +21,7 @@ from kvstore.extensions.zookeeper.bridge.nodes import BridgeContext
 from kvstore.extensions.zookeeper.bridge.ownership import Ownership
 from kvstore.extensions.zookeeper.bridge.publisher import Publisher
 from kvstore.extensions.zookeeper.bridge.registrar import Registrar
+from kvstore.extensions.zookeeper.bridge.writers import WriterRecords
 from kvstore.extensions.zookeeper.model import DUBBO_PATH
 from kvstore.extensions.zookeeper.tree import Tree
 from kvstore.registry.catalog_entries import Delta
@@ -39,7 +40,8 @@ class Bridge:
         self._access = context.access
         self._registry = context.registry
         self._member = context.member
-        self._permissions = BridgeAccess(tree.prefix)
+        self._permissions = BridgeAccess(tree.prefix, context.store.revision)
+        self._writers = WriterRecords(tree.keys.writers, self._current_permissions)
         self._nodes = context.store.follow(
             "zookeeper bridge nodes", _prefixes(tree.keys, services_path), self._nodes_changed
         )
@@ -56,10 +58,11 @@ class Bridge:
             lambda: self._nodes.revision,
             self._wait_scheduled,
         )
-        self._registrar = Registrar(self._context)
+        self._registrar = Registrar(self._context, self._writers)
         self.ownership = Ownership(self._context, self._registrar.owns)
         self._publisher = Publisher(self._context, self.ownership)
         self._reconcilers = (self._registrar, self._publisher)
+        context.access.subscribe(self._auth_changed)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -79,8 +82,15 @@ class Bridge:
         for reconciler in self._reconcilers:
             reconciler.reload()
 
+    def _auth_changed(self) -> None:
+        self._permissions.changed_revision = self._context.store.revision
+
     def _nodes_changed(self, changes: Sequence[KeyChange]) -> None:
         keys = self._context.tree.keys
+        for change in changes:
+            if change.key.startswith(keys.writers):
+                self._writers.apply(change)
+                self._registrar.reload()
         paths = [path for each in changes if (path := keys.path_of(each.key)) is not None]
         for reconciler in self._reconcilers:
             reconciler.nodes_changed(paths)
@@ -127,9 +137,10 @@ class Bridge:
 
 
 def _prefixes(keys: Keys, services_path: str) -> list[bytes]:
-    """Returns the key prefixes of the nodes that concern the bridge: the directories and instances
+    """Returns the key prefixes that concern the bridge: its records, the directories and instances
     of both layouts, and the ancestors of the services, whose deletion can unblock a node."""
     prefixes = [
+        keys.writers,
         keys.descendants(services_path, 1),
         keys.descendants(services_path, 2),
         keys.descendants(DUBBO_PATH, 3),

@@ -21,6 +21,7 @@ from kvstore.extensions.zookeeper.bridge.nodes import (
     is_published,
     take,
 )
+from kvstore.extensions.zookeeper.bridge.writers import WriterRecords
 from kvstore.extensions.zookeeper.model import DUBBO_PATH, from_node, is_instance_path
 from kvstore.model.fields import InstanceName, ServiceName
 from kvstore.model.instances import Instance, encode, ports_in_order
@@ -51,8 +52,9 @@ def _changes_status(entry: CatalogEntry | None, put: BatchItem) -> bool:
 class Registrar(Reconciler):
     """Makes the registry match the clients' nodes."""
 
-    def __init__(self, context: BridgeContext) -> None:
+    def __init__(self, context: BridgeContext, writers: WriterRecords) -> None:
         super().__init__(context)
+        self._writers = writers
         prefix = context.tree.prefix.decode(errors="replace")
         self._markers = [
             {"prefix": prefix, "path": base} for base in (context.services_path, DUBBO_PATH)
@@ -60,8 +62,10 @@ class Registrar(Reconciler):
         self._names: dict[str, InstanceName] = {}
         self._requested: dict[InstanceName, dict[str, Instance]] = {}
         """The valid nodes by instance and path. Several nodes can describe one instance."""
-        self._logged: set[str] = set()
-        """The paths whose current problem has been logged."""
+        self._mzxids: dict[str, int] = {}
+        """The revision at which the data of each valid node was written."""
+        self._logged: dict[str, str] = {}
+        """The paths whose current problem has been logged, each with the former user in it."""
         self._over_quota: dict[ServiceName, set[InstanceName]] = {}
         """The instances that a quota has rejected, and that are not scheduled."""
         self._retry_at = 0.0
@@ -129,7 +133,15 @@ class Registrar(Reconciler):
         # Deletions are separate and first, because a full store rejects a batch with a put.
         await self._submit(deletions, MEMBER)
         await self._submit(status_changes, MEMBER)  # No quota may keep an instance routable.
+        await self._record_writers(revision)
         await self._submit(registrations, MEMBER_FOR_CLIENT)
+
+    async def _record_writers(self, revision: int) -> None:
+        """Any change of a record schedules another pass, which resolves a conflict or continues."""
+        if items := self._writers.changes(self._mzxids.values(), revision)[:WRITE_BATCH_ITEMS]:
+            result = await self._context.store.write_batch(items, MEMBER)
+            if any(each.failure == BatchFailure.NO_SPACE for each in result.outcomes):
+                raise NO_SPACE
 
     async def _read(self, paths: list[str]) -> None:
         self._dirty_paths.difference_update(paths)
@@ -141,12 +153,15 @@ class Registrar(Reconciler):
         for path in paths:
             if (name := self._names.pop(path, None)) is not None:
                 self._dirty_names.add(name)
-                del self._requested[name][path]
+                del self._requested[name][path], self._mzxids[path]
                 if not self._requested[name]:
                     del self._requested[name]
                     self._forget_rejection(name)
-            if (instance := self._parse(path, nodes[path])) is not None:
-                self._names[path] = instance.name
+            node = nodes[path]
+            if node is None or is_published(node):
+                self._logged.pop(path, None)
+            elif (instance := self._parse(path, node)) is not None:
+                self._names[path], self._mzxids[path] = instance.name, node.stat.mzxid
                 self._requested.setdefault(instance.name, {})[path] = instance
                 self._dirty_names.add(instance.name)
         await asyncio.sleep(0)
@@ -157,10 +172,7 @@ class Registrar(Reconciler):
             if not names:
                 del self._over_quota[name.of]
 
-    def _parse(self, path: str, node: Znode | None) -> Instance | None:
-        if node is None or is_published(node):
-            self._logged.discard(path)
-            return None
+    def _parse(self, path: str, node: Znode) -> Instance | None:
         base = self._context.services_path
         try:
             instance = from_node(path, node.data or b"", base)
@@ -196,12 +208,19 @@ class Registrar(Reconciler):
             requested = requested._replace(extra={**kept, **requested.extra})
         after = after_register(requested, before, self._context.member.wall_ms())
         if after is before:
-            self._logged.discard(path)
+            self._logged.pop(path, None)
             return None
         if (user := self._context.permissions().denied_writer(name)) is not None:
             self._log_once(
                 path, f"user {user!r} can write nodes but not {key.decode()}; grant that permission"
             )
+            return None
+        if (user := self._writers.denied_writer(key, self._mzxids[path])) is not None:
+            problem = (
+                f"it dates from when user {user!r} could write nodes but not {key.decode()}; "
+                "restart its application or set its data again, or else delete it"
+            )
+            self._log_once(path, problem, user)
             return None
         try:
             value = encode(after)
@@ -234,9 +253,9 @@ class Registrar(Reconciler):
                 elif outcome.failure == BatchFailure.NONE and item.expected_mod == ABSENT:
                     self._dirty_names.update(self._over_quota.pop(name.of, ()))
 
-    def _log_once(self, path: str, problem: str) -> None:
-        if path not in self._logged:
-            self._logged.add(path)
+    def _log_once(self, path: str, problem: str, former_user: str = "") -> None:
+        if self._logged.get(path) != former_user:
+            self._logged[path] = former_user
             # A Dubbo URL can contain secrets.
             shown = path.partition("%3A%2F%2F")[0]
             _LOG.warning("cannot register ZooKeeper node %.300r as an instance: %s", shown, problem)

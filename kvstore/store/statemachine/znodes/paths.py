@@ -6,6 +6,7 @@
     <prefix>ephemerals/<ID><path>       an index of each session's ephemeral nodes
     <prefix>owners/<ID>                 a session that has had ephemeral nodes and is not closed
     <prefix>expiring<path>              an index of container and TTL nodes
+    <prefix>writers/<user>              a user whose nodes the registry bridge may not register
 
 The depth makes the children of a node a key range that excludes their descendants.
 """
@@ -86,6 +87,7 @@ class Keys:
         "owners",
         "prefix",
         "sessions",
+        "writers",
     )
 
     def __init__(self, prefix: bytes) -> None:
@@ -95,6 +97,7 @@ class Keys:
         self.ephemerals = prefix + b"ephemerals/"
         self.owners = prefix + b"owners/"
         self.expiring = prefix + b"expiring"
+        self.writers = prefix + b"writers/"
         self._cached: dict[str, NodeKeys] = {}
         self._cached_bytes = 0
 

@@ -261,6 +261,55 @@ async def test_bridge_has_only_the_permissions_of_the_tree_users(tmp_path: Path)
         await until_async(lambda: "p1" in member.ports())
 
 
+@pytest.mark.parametrize("is_running", [True, False], ids=["running", "restarted"])
+@on_loop
+async def test_removing_a_user_does_not_register_the_nodes_that_it_may_have_written(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, is_running: bool
+) -> None:
+    async with members(tmp_path, "a") as (member,), AsyncExitStack() as bridge:
+
+        def records() -> list[bytes | None] | None:
+            return member.context.store.peek([member.tree.keys.writers + b"app"])
+
+        for name in ("root", "app"):
+            await change(
+                member.member, AuthChange.USER_ADD, name=name, options={"no_password": True}
+            )
+            await change(member.member, AuthChange.ROLE_ADD, name=name)
+            await change(member.member, AuthChange.USER_GRANT_ROLE, user=name, role=name)
+        for prefix in (PREFIX, b"/kvstore/services/default/sentinel/"):
+            perm = {"key": prefix, "range_end": prefix[:-1] + b"0", "permType": "READWRITE"}
+            await change(member.member, AuthChange.ROLE_GRANT_PERMISSION, name="app", perm=perm)
+        await member.member.users.change(AuthChange.ENABLE, b"", None)
+        await bridge.enter_async_context(member.bridge())
+        await member.create(f"{BASE}/forged", curator(66))
+        await member.create(f"{BASE}/early", curator(1))
+        await member.settle()
+
+        if not is_running:
+            await bridge.aclose()
+        await change(member.member, AuthChange.USER_DELETE, MEMBER, name="app")
+        if not is_running:
+            await bridge.enter_async_context(member.bridge())
+        await member.create(f"{BASE}/late", curator(2))
+        await member.settle()
+        assert member.ports() == {"late": 2}
+        assert "it dates from when user 'app' could write nodes" in caplog.text
+
+        await bridge.aclose()
+        await bridge.enter_async_context(member.bridge())
+        await member.write(SetData(f"{BASE}/early", curator(1)))
+        permitted = InstanceName("default", "sentinel", "n1")
+        await member.service.deregister(permitted)
+        await member.settle()
+        assert member.ports() == {"early": 1, "late": 2}
+        assert member.catalog.entry(permitted)
+
+        assert records() != [None]
+        await member.tree.close_session(SESSION)
+        await until_async(lambda: records() == [None])
+
+
 @on_loop
 async def test_names_of_former_services_are_not_checked(tmp_path):
     async with members(tmp_path, "a") as (member,), member.bridge():
