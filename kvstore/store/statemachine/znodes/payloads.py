@@ -103,7 +103,7 @@ _SLICE_BYTES: Final = 20 * 1024
 """Larger results are unpacked one by one, and larger payloads are not cached."""
 _CACHED_PAYLOADS: Final = 32
 _HELD_READS_MAX: Final = 2
-"""A held batch cannot yield, and a node with a megabyte and the longest ACL takes over 10 ms."""
+"""A held batch cannot yield, and one large node with a long ACL can exceed a time slice."""
 _HELD_ACL_ENTRIES_MAX: Final = 32
 _TAGS: Final[dict[type, int]] = {
     kind: tag for table in (_REQUESTS, _OPERATIONS) for tag, (kind, _) in enumerate(table)
