@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from types import CellType
 from typing import Self, Unpack
+from weakref import WeakValueDictionary
 
 from kvstore.client import AsyncClient, DeadlineError, UnavailableError
 from kvstore.client.registry import Failure, deadline
@@ -27,6 +28,9 @@ _lost: ContextVar[tuple[CellType, ClientRequest, Exception] | None] = ContextVar
     "kvstore_lost_request", default=None
 )
 """The task's latest request if the session may send it again, with its timeouts and its error."""
+_external: WeakValueDictionary[int, ClientResponse] = WeakValueDictionary()
+"""Responses of hosts that are not services, by the ID of their timer. A request shares its timer
+only with its redirects. The session keeps the response, and thus the timer, until they are done."""
 
 
 class ServiceMiddleware:
@@ -49,6 +53,8 @@ class ServiceMiddleware:
     async def __call__(self, request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
         """Sends a request to an instance, or unchanged if its host is not a service."""
         url = request.url
+        if id(request._timer) in _external:  # a host that is not a service must not redirect to one
+            return await handler(request)
         try:
             async with self._router.request_async(
                 url.scheme, url.raw_host or "", url.port
@@ -59,7 +65,8 @@ class ServiceMiddleware:
             raise aiohttp.ClientConnectionError(str(error)) from error
         except DeadlineError as error:
             raise aiohttp.ConnectionTimeoutError(str(error)) from error
-        return await handler(request)
+        response = _external[id(request._timer)] = await handler(request)
+        return response
 
     async def close(self) -> None:
         """Stops watching the services."""

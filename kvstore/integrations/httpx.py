@@ -23,6 +23,8 @@ except ModuleNotFoundError as error:
 __all__ = ("AsyncServiceTransport", "Service", "ServiceTransport")
 
 _TIMEOUTS = ("connect", "read", "write", "pool")
+_EXTERNAL_HOST = "kvstore_external_host"
+"""The extension that marks a request to a host that is not a service. Redirects inherit it."""
 
 
 class ServiceTransport(httpx.BaseTransport):
@@ -61,9 +63,11 @@ class ServiceTransport(httpx.BaseTransport):
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Sends a request to an instance, or unchanged if its host is not a service."""
-        with _native_errors(request), self._router.request(*_target(request)) as route:
-            if route is not None:
-                return self._send_to_service(route, request)
+        if not _is_external_redirect(request):
+            with _native_errors(request), self._router.request(*_target(request)) as route:
+                if route is not None:
+                    return self._send_to_service(route, request)
+            _mark_external(request)
         return self._external.send(request, stream=True)
 
     def _send_to_service(
@@ -116,10 +120,12 @@ class AsyncServiceTransport(httpx.AsyncBaseTransport):
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Sends a request to an instance, or unchanged if its host is not a service."""
-        with _native_errors(request):
-            async with self._router.request_async(*_target(request)) as route:
-                if route is not None:
-                    return await self._send_to_service(route, request)
+        if not _is_external_redirect(request):
+            with _native_errors(request):
+                async with self._router.request_async(*_target(request)) as route:
+                    if route is not None:
+                        return await self._send_to_service(route, request)
+            _mark_external(request)
         return await self._external.send(request, stream=True)
 
     async def _send_to_service(
@@ -159,6 +165,15 @@ def _pass_through_settings() -> dict[str, Any]:
     """
     no_cookies = CookieJar(DefaultCookiePolicy(allowed_domains=()))
     return {"auth": httpx.Auth(), "cookies": no_cookies, "follow_redirects": False}
+
+
+def _mark_external(request: httpx.Request) -> None:
+    request.extensions = {**request.extensions, _EXTERNAL_HOST: request.url.host}
+
+
+def _is_external_redirect(request: httpx.Request) -> bool:
+    """Returns whether a host that is not a service has redirected the request to another host."""
+    return bool(request.extensions.get(_EXTERNAL_HOST, request.url.host) != request.url.host)
 
 
 def _target(request: httpx.Request) -> tuple[str, str, int | None, float | None]:

@@ -28,6 +28,9 @@ __all__ = ("Service", "ServiceAdapter")
 _POOLED_INSTANCES_MAX = 256
 """The number of instances per service to which connections are kept. With requests' default of 10,
 round robin over 11 instances would never reuse a connection."""
+_EXTERNAL_HOST = "kvstore_external_host"
+"""The hook event that marks a request to a host that is not a service. It is never dispatched, but
+redirects inherit the hooks, and no other attribute could carry the mark."""
 
 
 class ServiceAdapter(HTTPAdapter):
@@ -70,6 +73,10 @@ class ServiceAdapter(HTTPAdapter):
         """Sends a request to an instance, or unchanged if its host is not a service."""
         url = urlsplit(request.url or "")
         limits = _timeout_of(timeout)
+        hooks: dict[str, Any] = request.hooks
+        if hooks.get(_EXTERNAL_HOST, url.hostname) != url.hostname:
+            # A host that is not a service must not redirect to one.
+            return super().send(request, stream, timeout, verify, cert, proxies)
         try:
             with self._router.request(
                 url.scheme, url.hostname or "", url.port, limits["connect"]
@@ -80,6 +87,8 @@ class ServiceAdapter(HTTPAdapter):
             raise requests.ConnectionError(str(error), request=request) from error
         except DeadlineError as error:
             raise requests.ConnectTimeout(str(error), request=request) from error
+        marked: dict[str, Any] = {**hooks, _EXTERNAL_HOST: url.hostname}
+        request.hooks = marked
         return super().send(request, stream, timeout, verify, cert, proxies)
 
     def close(self) -> None:

@@ -325,6 +325,18 @@ def test_redirects_cookies_credentials_and_proxies(site: Site, library, monkeypa
     assert len(external.received) == 1
 
 
+@every_library
+def test_another_site_cannot_redirect_to_a_service(site: Site, library, monkeypatch) -> None:
+    payment, external, proxy = site.add(), site.backend(), site.backend()
+    monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{proxy.port}")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    caller = site.open(library)
+    url = f"http://127.0.0.1:{external.port}/redirect?to={URL}"
+    assert caller.send("GET", url).text == str(proxy.port)
+    assert not payment.received
+    assert caller.send("GET", URL).text == str(payment.port)
+
+
 @pytest.mark.parametrize(
     ("library", "auth"), [(Httpx, httpx.DigestAuth), (Requests, requests.auth.HTTPDigestAuth)]
 )
