@@ -12,13 +12,19 @@ parent's poller, and must leave it, or the parent crashes on the child's events.
 from __future__ import annotations
 
 import _socket
+import errno
 import os
 import re
 import select
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+if sys.platform != "win32":
+    import resource
+
 __all__ = (
+    "DescriptorLimit",
     "Placeholder",
     "Poller",
     "grpc_sockets",
@@ -33,6 +39,8 @@ _SOCKET_EVENTS = "8000001d"
 _EPOLL_ENTRY = r"tfd: +(\d+) events: +(\w+) .* ino:(\w+)"
 _TCP_NOTSENT_LOWAT = 25
 """Linux's value. Python builds for old C libraries, such as conda-forge's, lack the constant."""
+_DESCRIPTORS_PER_SOCKET = 4
+"""The socket itself, a duplicate, and the two ends of its placeholder."""
 
 Poller = tuple[int, list[tuple[int, int]]]
 """The file descriptor of a poller, and the file descriptor and the inode of each of its sockets."""
@@ -88,6 +96,40 @@ def _epoll_entries(fd: int) -> list[tuple[str, str, str]]:
             with open(f"/proc/self/fdinfo/{fd}", "rb") as info:
                 return re.findall(_EPOLL_ENTRY, info.read().decode())
     return []
+
+
+class DescriptorLimit:
+    """The soft limit on open files. Each method can be interrupted and called again.
+
+    A connection without a placeholder is exposed to the child, and gRPC aborts if its own fork
+    handlers get no file descriptor.
+    """
+
+    def __init__(self) -> None:
+        self._original: tuple[int, int] | None = None
+
+    def lift(self) -> None:
+        """Raises the limit to the hard limit if the fork could run out of file descriptors."""
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if soft < hard and _may_exceed(soft):
+            self._original = soft, hard
+            with suppress(ValueError):  # the system's own limit may be lower
+                resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+    def restore(self) -> None:
+        """Undoes `lift`."""
+        if self._original:
+            with suppress(ValueError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, self._original)
+
+
+def _may_exceed(limit: int) -> bool:
+    try:
+        return len(os.listdir("/proc/self/fd")) * _DESCRIPTORS_PER_SOCKET > limit
+    except OSError as error:
+        if error.errno != errno.EMFILE:
+            raise
+        return True
 
 
 class Placeholder:

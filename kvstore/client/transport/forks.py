@@ -34,6 +34,7 @@ from typing import Any
 
 from kvstore.client.limits import FORK_WAIT_S
 from kvstore.client.transport.fork_sockets import (
+    DescriptorLimit,
     Placeholder,
     Poller,
     grpc_sockets,
@@ -341,6 +342,7 @@ class _Fork:
         self._spares: SimpleQueue[None] | None = None
         self._spares_started = False
         self._placeholders: dict[int, Placeholder] = {}
+        self._descriptor_limit = DescriptorLimit()
 
     def begin(self) -> None:
         """Waits for other forks and for the threads that they held back, and then prepares."""
@@ -369,6 +371,7 @@ class _Fork:
     def release(self) -> None:
         """Releases the file descriptors that both processes hold after the fork."""
         self._each_placeholder(Placeholder.close)
+        self._descriptor_limit.restore()
 
     def is_over(self) -> bool:
         """Returns whether other threads may use gRPC again."""
@@ -483,6 +486,7 @@ class _Fork:
 
     def _hide_connections(self) -> None:
         with ignore_system_errors():  # there may be no /proc
+            self._descriptor_limit.lift()
             if not _has_io_threads():
                 self.pollers = mark_pollers()
                 return

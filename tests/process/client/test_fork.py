@@ -431,7 +431,8 @@ asyncio.run(main())
     run("import grpc" + script)
 
 
-def test_grpc_can_neither_read_nor_write_during_a_fork(run: Run) -> None:
+@pytest.mark.parametrize("spare_descriptors", [100, 3, 2, 0])
+def test_grpc_can_neither_read_nor_write_during_a_fork(run: Run, spare_descriptors: int) -> None:
     """Before 1.80, grpcio does neither in the child, and only the request must survive the fork."""
     script = """
 client, others = Client(ENDPOINT), sockets()
@@ -450,12 +451,21 @@ def use_the_connection():
     time.sleep(0.05)  # lets gRPC try to send the request
 
 last_hooks.append(use_the_connection)
-succeeds(fork(int))
+fillers = [os.open(os.devnull, os.O_RDONLY) for _ in range(100)]
+limits = fillers[-1] + 1, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+for _ in range(SPARE):
+    os.close(fillers.pop())
+child = fork(int)
+for each in fillers:
+    os.close(each)
 assert responses[0].result()
+succeeds(child)
+assert resource.getrlimit(resource.RLIMIT_NOFILE) == limits
 client.put(NAME, "v")
 assert watch.get(30) and sockets() - others == {connection}
 """
-    run(script)
+    run(f"import resource\nSPARE = {spare_descriptors}" + script)
 
 
 @pytest.mark.nightly
