@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from kvstore.agent.config import ConfigError
 from kvstore.agent.exits import AgentExit
 from kvstore.agent.importer.importer import Importer
 from kvstore.agent.importer.plan import ImportPlan, display_name, is_copy
@@ -19,9 +20,11 @@ from kvstore.agent.importer.source import SourceError, SourceSnapshot
 from kvstore.agent.kubernetes.api import Api
 from kvstore.agent.kubernetes.exec_plugin import RETRY_S
 from kvstore.agent.kubernetes.from_kubernetes import KubernetesSource, ServiceSelector
+from kvstore.agent.kubernetes.identity import check_same_cluster, cluster_uid, lock_identifier
 from kvstore.agent.kubernetes.objects import Name, ObjectCache
 from kvstore.agent.kubernetes.problems import ProblemLog
 from kvstore.agent.kubernetes.publisher import SERVICES, SLICES, Publisher
+from kvstore.agent.kubernetes.work_queue import backoff_s
 from kvstore.agent.waits import run_until_stopped
 from kvstore.base.tasks import cancel_and_wait
 from kvstore.client.aio import AsyncClient
@@ -71,23 +74,41 @@ class KubernetesAgent:
 
     async def run(self) -> int:
         """Runs until SIGTERM or SIGINT. Synchronized objects are not removed on exit."""
-        await run_until_stopped(self._run_forever())
+        try:
+            await run_until_stopped(self._run_forever())
+        except ConfigError as error:
+            _LOG.error("%s", error)
+            return AgentExit.USAGE
         return AgentExit.STOPPED
 
     async def _run_forever(self) -> None:
+        uid = await self._identify_cluster()
         while True:
             try:
-                await self._sync_with_lock()
+                await self._sync_with_lock(uid)
             except* KvError as failed:
                 self._problems.report("registry", [f"registry request failed: {_first(failed)}"])
             await asyncio.sleep(RETRY_S)
 
-    async def _sync_with_lock(self) -> None:
+    async def _identify_cluster(self) -> str:
+        """Returns `cluster_uid` as soon as the API server responds."""
+        failures = 0
+        while True:
+            try:
+                return await cluster_uid(self._api)
+            except SourceError as error:
+                self._problems.report("identity", [f"cannot list services: {error}; retrying"])
+            failures += 1
+            await asyncio.sleep(backoff_s(failures))
+
+    async def _sync_with_lock(self, uid: str) -> None:
         """Acquires the lock and synchronizes until it is lost. Raises KvError or an exception group
-        of them."""
+        of them, or ConfigError if another cluster has the same name."""
         name = f"kvstore/agents/kubernetes/{self._settings.cluster}"
-        lock = self._client.lock(name, ttl=_LOCK_S, identifier=socket.gethostname())
+        identifier = lock_identifier(socket.gethostname(), uid)
+        lock = self._client.lock(name, ttl=_LOCK_S, identifier=identifier)
         if not await lock.try_acquire():
+            check_same_cluster(self._settings.cluster, uid, await lock.contenders())
             _LOG.info("another agent is active for %s; waiting on standby", self._origin)
             await lock.acquire()
         working = asyncio.create_task(self._sync())

@@ -66,8 +66,10 @@ def instance(service: str, id: str, address: str, namespace: str = "shop") -> In
 
 
 @asynccontextmanager
-async def agent(cluster: Cluster, api: FakeKubernetes, *words: str) -> AsyncIterator[Path]:
-    """Runs the agent process and yields the path of its log."""
+async def agent(
+    cluster: Cluster, api: FakeKubernetes, *words: str, fails_with: int = 0
+) -> AsyncIterator[Path]:
+    """Runs the agent process and yields the path of its log. Then stops it, unless it must fail."""
     file = Path(cluster.servers[0].directory) / f"kubeconfig-{time.monotonic_ns()}"
     user = {"name": "u", "user": {"token": "secret"}}
     file.write_text(
@@ -88,8 +90,9 @@ async def agent(cluster: Cluster, api: FakeKubernetes, *words: str) -> AsyncIter
         process = await asyncio.create_subprocess_exec(*command, stderr=out, env=variables)
     try:
         yield log
-        process.send_signal(signal.SIGTERM)
-        assert await asyncio.wait_for(process.wait(), within_s(20)) == 0, log.read_text()
+        if not fails_with:
+            process.send_signal(signal.SIGTERM)
+        assert await asyncio.wait_for(process.wait(), within_s(20)) == fails_with, log.read_text()
     finally:
         if process.returncode is None:
             process.kill()
@@ -245,3 +248,21 @@ async def test_direct_registration_replaces_a_pod_but_not_its_successor(cluster:
             )
             await step({"direct"})
             await step({"direct", "db-0.eu"}, pod("db-0", "10.1.0.3"))
+
+
+@in_real_time("starts processes")
+async def test_two_clusters_cannot_share_a_name(cluster: Cluster) -> None:
+    first, second = FakeKubernetes(), FakeKubernetes()
+    async with first.running(), second.running(), AsyncClient(cluster.endpoints) as client:
+        for api, uid in ((first, "first"), (second, "second")):
+            await api.put("services", "kubernetes", {"metadata": {"uid": uid}}, "default")
+            await api.put("services", "cart", SERVICE)
+            await api.put("endpointslices", "cart-x", slice_of("cart", pod(uid, "10.1.0.1")))
+        async with agent(cluster, first, "--register=shop"):
+            await until_async(lambda: found(client, "cart"), "the first cluster is registered")
+            async with agent(cluster, second, "--register=shop", fails_with=2) as log:
+                pass
+            assert "set --cluster to a unique name" in log.read_text()
+            async with agent(cluster, first, "--register=shop") as log:
+                await until_async(lambda: "standby" in log.read_text(), "a replica stands by")
+        assert list(await found(client, "cart")) == ["first.kubernetes"]
