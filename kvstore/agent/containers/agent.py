@@ -23,6 +23,8 @@ from kvstore.model.checks.scheduler import Scheduler
 
 RESYNC_INTERVAL_S: Final = 60.0
 """Interval between full resynchronizations, which catch missed events."""
+PROCESS_CHECK_INTERVAL_S: Final = 2.0
+"""Interval between checks for exits that the engine cannot report because it is down."""
 BACKOFF_MIN_S: Final = 0.2
 BACKOFF_MAX_S: Final = 5.0
 """Maximum delay of the exponential backoff for reconnecting to the engine."""
@@ -69,6 +71,7 @@ class ContainersAgent:
     async def _work(self) -> None:
         async with self._tasks:
             self._tasks.create_task(self._resync_periodically())
+            self._tasks.create_task(self._check_processes())
             await self._watch_events()
 
     # ---- the engine ------------------------------------------------------------------------
@@ -120,6 +123,12 @@ class ContainersAgent:
                     reconciler.schedule(exited=exited)
 
     # ---- containers ------------------------------------------------------------------------
+
+    async def _check_processes(self) -> None:
+        while True:
+            await asyncio.sleep(PROCESS_CHECK_INTERVAL_S)
+            for reconciler in self._reconcilers.values():
+                reconciler.check_process()
 
     def _schedule(self, id_: str, *, exited: bool) -> None:
         reconciler = self._reconcilers.get(id_)

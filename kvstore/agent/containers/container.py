@@ -37,6 +37,8 @@ class Container:
     labels: Mapping[str, str]
     """Only the labels that start with `PREFIX`."""
     running: bool
+    pid: int
+    """The main process in the engine's PID namespace, or 0."""
     started_ms: int
     """Unix time of the last start, which distinguishes runs of the container."""
     exit_code: int
@@ -91,6 +93,7 @@ def read_container(data: Mapping[str, Any]) -> Container:
         labels={name: text for name, text in labels.items() if name.startswith(PREFIX)},
         # Docker reports a container as running while it waits to be restarted after a crash.
         running=bool(state["Running"]) and not state.get("Restarting"),
+        pid=int(state.get("Pid") or 0),
         started_ms=round(datetime.fromisoformat(state["StartedAt"]).timestamp() * 1000),
         exit_code=state.get("ExitCode", 0),
         health=CheckStatus.DOWN if paused else _HEALTH_STATUSES.get(health.get("Status", "")),

@@ -19,6 +19,7 @@ from kvstore.agent.config import ServiceConfig
 from kvstore.agent.containers.container import Container
 from kvstore.agent.containers.engine import Engine, EngineError
 from kvstore.agent.containers.labels import Host, services_of
+from kvstore.agent.containers.processes import has_process
 from kvstore.agent.health import HealthAggregator as Checks
 from kvstore.agent.health import result_of
 from kvstore.agent.registration import Registration, RegistrationRejectedError, instance_of
@@ -59,6 +60,8 @@ class ContainerReconciler:
         self._scheduler = scheduler
         self._container: Container | None = None
         """The last state in which the container was seen running."""
+        self._sees_process = False
+        """Whether the container's process was visible then, so that its absence means an exit."""
         self._services: dict[str, _Service] = {}
         """Services by instance ID."""
         self._logged: set[str] = set()
@@ -78,6 +81,11 @@ class ContainerReconciler:
         """Schedules a reconciliation. With `exited`, a failed inspection deregisters."""
         self._exited |= exited
         self._due.set()
+
+    def check_process(self) -> None:
+        """Schedules a reconciliation if the container's process has exited."""
+        if self._container and self._sees_process and has_process(self._container) is False:
+            self.schedule(exited=True)
 
     def shares_network_of(self, id_: str) -> bool:
         """Returns whether the container's address depends on the container `id_`."""
@@ -139,6 +147,7 @@ class ContainerReconciler:
         """Updates the registrations to match the container. `reason` explains any removal."""
         running = now if now is not None and now.running and now.labels else None
         before, self._container = self._container, running
+        self._sees_process = bool(running and has_process(running))
         services, problems = services_of(running, self._host) if running else ([], [])
         for problem in problems:
             self._log_once(problem)

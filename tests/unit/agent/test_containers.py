@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from contextlib import AsyncExitStack, closing
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock
 
 import pytest
 
 from kvstore.agent.config import ConfigError, ServiceConfig
+from kvstore.agent.containers import processes
+from kvstore.agent.containers.agent import ContainersAgent
 from kvstore.agent.containers.container import Container, read_container, signal_number
-from kvstore.agent.containers.engine import Engine, EngineError, socket_path
+from kvstore.agent.containers.engine import Engine, EngineError, Event, socket_path
 from kvstore.agent.containers.labels import Host, services_of
 from kvstore.agent.containers.reconciler import ContainerReconciler
+from kvstore.base.tasks import cancel_and_wait
 from kvstore.client.registry import Instance
 from kvstore.model.checks.spec import HttpProbe
 from kvstore.model.checks.thresholds import CheckStatus
@@ -328,3 +333,46 @@ def test_weight_with_thousands_of_digits() -> None:
 
 def non_heartbeat_calls(cluster: Cluster) -> list[str]:
     return [call for call in cluster.calls if call != "heartbeat"]
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("is_visible", [True, False])
+def test_process_is_watched_while_the_engine_is_down(
+    is_visible: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = container_info("a", WEB, exposed=["80/tcp"])
+    data["State"]["Pid"] = 7
+    (groups := tmp_path / "7" / "cgroup").parent.mkdir()
+    groups.write_text(f"0::/system.slice/docker-{data['Id']}.scope" if is_visible else "0::/")
+    monkeypatch.setattr(processes, "_PROC", tmp_path)
+    cluster, engine, outage = Cluster(), AsyncMock(), asyncio.Event()
+    engine.labeled.return_value = [data["Id"]]
+    engine.container.return_value = read_container(data)
+
+    @asynccontextmanager
+    async def events() -> AsyncIterator[Any]:
+        if outage.is_set():
+            raise EngineError("connection refused")
+        yield events_until_outage()
+
+    async def events_until_outage() -> AsyncIterator[Event]:
+        await outage.wait()
+        yield Event("", "")
+
+    engine.events = events
+
+    async def go() -> None:
+        agent = ContainersAgent(engine, HOST, cast("Any", SimpleNamespace(registry=cluster)))
+        task = asyncio.create_task(agent._work())
+        await asyncio.sleep(1)
+        engine.labeled.side_effect = engine.container.side_effect = EngineError("refused")
+        outage.set()
+        await asyncio.sleep(100)
+        assert non_heartbeat_calls(cluster) == ["register UP"]
+        groups.unlink()
+        await asyncio.sleep(3)
+        assert (cluster.instance is None) == is_visible
+        await cancel_and_wait(task)
+        await agent._shut_down()
+
+    run_simulated(go())
