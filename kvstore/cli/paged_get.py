@@ -9,7 +9,9 @@ from kvstore import client
 from kvstore.cli.context import Session
 from kvstore.cli.exits import bad_args
 from kvstore.client.enums import SortOrder, SortTarget
+from kvstore.client.errors import KvError
 from kvstore.client.limits import SCAN_PAGE
+from kvstore.client.paging import smaller_page
 
 _FILTERS = ("min_create_revision", "max_create_revision", "min_mod_revision", "max_mod_revision")
 
@@ -27,9 +29,14 @@ def read_pages(session: Session, key: bytes, arguments: dict[str, Any]) -> Itera
         )
     operation = client.operations.range(key, **arguments)
     request, limit, received = operation.request, arguments["limit"], 0
+    page_size = SCAN_PAGE
     while True:
-        request.limit = min(SCAN_PAGE, limit - received) if limit > 0 else SCAN_PAGE
-        page = session.call(operation)
+        request.limit = min(page_size, limit - received) if limit > 0 else page_size
+        try:
+            page = session.call(operation)
+        except KvError as error:
+            page_size = smaller_page(request.limit, error)
+            continue
         received += len(page.kvs)
         yield page
         if not (page.more and page.kvs) or received == limit:

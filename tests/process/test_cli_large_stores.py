@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.cli import paged_get
+from kvstore.client import Client
 from tests.support.cli_output import Output, run
 from tests.support.servers import Server, make_cluster
 
@@ -46,6 +47,29 @@ def test_a_streamed_range_equals_a_single_response(
     for flag in ("--order=descend", "--sort-by=value", "--min-mod-rev=2"):
         assert call(server, f"get --stream key --prefix {flag}").code == 128
     assert "in a transaction" in call(server, "txn", b"\nget key --stream\n\n\n").stderr
+
+
+def test_pages_shrink_to_fit_the_memory_of_the_member(tmp_path: Path) -> None:
+    flags = ("--max-client-memory-bytes=50331648",)
+    with (
+        make_cluster(tmp_path, extra=flags) as cluster,
+        Client(cluster.endpoints, timeout=60) as client,
+    ):
+        server, value, count = cluster.servers[0], b"v" * 1_000_000, 24
+        queue = client.locking_queue("large")
+        for _ in range(count):
+            queue.put(value)
+        assert "result is too large" in call(server, "get large --prefix").stderr
+        output = call(server, "get --stream large --prefix --print-value-only")
+        assert (output.code, output.stderr, output.stdout.count(b"v")) == (
+            0,
+            "",
+            count * len(value),
+        )
+        assert sum(kv.value == value for kv in client.scan("large")) == count
+        with client.tree_cache("large") as tree:
+            assert len(tree) == len(list(client.scan("large", keys_only=True)))
+        assert len(queue.get(60)) == len(value)
 
 
 @pytest.mark.parametrize("stop", [Server.stop, Server.kill], ids=["stopped", "killed"])

@@ -29,6 +29,7 @@ from kvstore.cli.key_writer import TOO_LARGE, batches, load, message_of, pending
 from kvstore.cli.options import CleanUpCommand, prefix_options
 from kvstore.cli.owned_keys import OwnedKeys
 from kvstore.cli.passwords import split_user
+from kvstore.client.paging import smaller_page
 from kvstore.model.key_copies import Copy, Excluded, PendingWrites
 from kvstore.model.names import CONSUL_CATALOG_PREFIX, NODES_PREFIX
 
@@ -216,10 +217,13 @@ class _Mirror:
         """
         start, end = self._prefix or b"\0", client.prefix_end(self._prefix)
         revision, unleased = 0, NODES_PREFIX if leased_only else b""
+        limit = client.limits.SCAN_PAGE
         while True:
-            page = self._source.range(
-                start, range_end=end, revision=revision, limit=client.limits.SCAN_PAGE
-            )
+            try:
+                page = self._source.range(start, range_end=end, revision=revision, limit=limit)
+            except client.KvError as error:
+                limit = smaller_page(limit, error)
+                continue
             revision = revision or page.header.revision
             copies = [
                 self._copy(kv.key, kv)

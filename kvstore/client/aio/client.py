@@ -15,9 +15,10 @@ from kvstore.client.aio.context_manager import ContextManagerBase
 from kvstore.client.aio.platform import auto_start, in_thread
 from kvstore.client.base import ClientBase
 from kvstore.client.call import Unary
-from kvstore.client.errors import StaleSnapshotError
+from kvstore.client.errors import KvError, StaleSnapshotError
 from kvstore.client.keys import Key, span
 from kvstore.client.limits import LOGINS_PER_CALL, SCAN_PAGE
+from kvstore.client.paging import smaller_page
 from kvstore.client.requests import watch_request
 from kvstore.client.txn import Txn
 from kvstore.client.values import (
@@ -151,9 +152,13 @@ class AsyncClient(ContextManagerBase, AsyncRecipes, ClientBase[AsyncConnection])
         """
         start, end = span(prefix, prefix=True)
         while True:
-            result = await self.range(
-                start, range_end=end, revision=revision, limit=page, keys_only=keys_only
-            )
+            try:
+                result = await self.range(
+                    start, range_end=end, revision=revision, limit=page, keys_only=keys_only
+                )
+            except KvError as error:
+                page = smaller_page(page, error)
+                continue
             for kv in result.kvs:
                 yield kv
             if not result.more:

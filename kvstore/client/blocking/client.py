@@ -14,9 +14,10 @@ from kvstore.client.blocking.connection import Connection, as_method
 from kvstore.client.blocking.context_manager import ContextManagerBase
 from kvstore.client.blocking.platform import auto_start, in_thread
 from kvstore.client.call import Unary
-from kvstore.client.errors import StaleSnapshotError
+from kvstore.client.errors import KvError, StaleSnapshotError
 from kvstore.client.keys import Key, span
 from kvstore.client.limits import LOGINS_PER_CALL, SCAN_PAGE
+from kvstore.client.paging import smaller_page
 from kvstore.client.requests import watch_request
 from kvstore.client.txn import Txn
 from kvstore.client.values import (
@@ -150,9 +151,13 @@ class Client(ContextManagerBase, Recipes, ClientBase[Connection]):
         """
         start, end = span(prefix, prefix=True)
         while True:
-            result = self.range(
-                start, range_end=end, revision=revision, limit=page, keys_only=keys_only
-            )
+            try:
+                result = self.range(
+                    start, range_end=end, revision=revision, limit=page, keys_only=keys_only
+                )
+            except KvError as error:
+                page = smaller_page(page, error)
+                continue
             yield from result.kvs
             if not result.more:
                 return

@@ -6,9 +6,10 @@ from collections.abc import Iterable
 
 from kvstore.client import operations
 from kvstore.client.call import Unary
-from kvstore.client.errors import LeaseLostError, LockTimeoutError, Outcome
+from kvstore.client.errors import KvError, LeaseLostError, LockTimeoutError, Outcome
 from kvstore.client.keys import Key, prefix_end, to_bytes
 from kvstore.client.limits import SCAN_PAGE
+from kvstore.client.paging import smaller_page
 from kvstore.client.recipes.holder import Clock, HolderRecipe
 from kvstore.client.recipes.lock import LockRecipe
 from kvstore.client.recipes.steps import (
@@ -334,14 +335,18 @@ class LockingQueueRecipe(HolderRecipe, EntriesRecipe):
 
         The revision is that of the first page, so the watch sees any change between pages.
         """
-        start, revision = self.prefix, 0
+        start, revision, limit = self.prefix, 0, SCAN_PAGE
         end = prefix_end(self.prefix)
         while True:
             txn = Txn().then(
-                Get(start, range_end=end, limit=SCAN_PAGE),
+                Get(start, range_end=end, limit=limit),
                 Get(self._held, prefix=True, keys_only=True),
             )
-            result: TxnResult = yield txn.build()
+            try:
+                result: TxnResult = yield txn.build()
+            except KvError as error:
+                limit = smaller_page(limit, error)
+                continue
             entries, held = range_results(result, 2)
             revision = revision or result.header.revision
             busy = {kv.key.removeprefix(self._held) for kv in held}

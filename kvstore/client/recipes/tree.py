@@ -9,8 +9,10 @@ from enum import Enum
 
 from kvstore.client import operations
 from kvstore.client.base import AnySignal, ConnectionBase, check_process
+from kvstore.client.errors import KvError
 from kvstore.client.keys import Key, span, to_bytes
 from kvstore.client.limits import SCAN_PAGE
+from kvstore.client.paging import smaller_page
 from kvstore.client.recipes.steps import RecipeGenerator
 from kvstore.client.recipes.wait_queue import unexpected_response
 from kvstore.client.values import Event, KeyValue, RangeResult
@@ -199,11 +201,15 @@ def read_tree(prefix: bytes) -> RecipeGenerator[tuple[list[KeyValue], int]]:
     """Reads all keys with `prefix` in pages from one revision. Returns them and the revision."""
     start, end = span(prefix, prefix=True)
     kvs: list[KeyValue] = []
-    revision = 0
+    revision, limit = 0, SCAN_PAGE
     while True:
-        page: RangeResult = yield operations.range(
-            start, range_end=end, limit=SCAN_PAGE, revision=revision
-        )
+        try:
+            page: RangeResult = yield operations.range(
+                start, range_end=end, limit=limit, revision=revision
+            )
+        except KvError as error:
+            limit = smaller_page(limit, error)
+            continue
         kvs.extend(page.kvs)
         revision = revision or page.header.revision
         if not page.more:
