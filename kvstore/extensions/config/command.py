@@ -11,7 +11,7 @@ import click
 from kvstore.base.parsing.strict_yaml import DocumentError, read_limited
 from kvstore.cli.context import Session, as_bytes
 from kvstore.cli.exits import ERROR, INVALID_INPUT, CliError, as_cli_error, bad_args
-from kvstore.cli.options import ClientGroup, with_options
+from kvstore.cli.options import ClientGroup, explicit_globals, with_options
 from kvstore.cli.service_output.columns import Cell
 from kvstore.cli.service_output.present import (
     check_format,
@@ -240,6 +240,8 @@ def delete_history(session: Session, /, prefix: str) -> None:
 
 def _call[T](session: Session, operation: Unary[T]) -> T:
     check_format(session)
+    if "command_timeout" in explicit_globals(click.get_current_context()):
+        operation = operation._replace(timeout_s=session.timeout_s)
     return session.client.call(operation)
 
 

@@ -112,3 +112,7 @@ def test_quota_applies_to_the_keys_but_not_to_their_history(member, shop):
     assert "quota exceeded" in error
     apply(shop, "/shop/quota", "a: 2\nc: 1", "--prune")
     assert [each["number"] for each in shop.json("config", "history", "/shop/quota")] == [2, 1]
+
+
+def test_short_command_timeout_takes_effect(shop):
+    assert "deadline exceeded" in shop.error("config", "export", "/shop/", "--command-timeout=1ns")
