@@ -303,6 +303,15 @@ def test_unusable_keys_start_nothing(client: Client, values: dict[str, Any], mes
     assert "hidden" not in error
 
 
+def test_ordinary_stop_of_a_program_is_not_an_error(client: Client, tmp_path: Path) -> None:
+    write(client, {"db/host": "h"})
+    program = ("sh", "-c", "echo started >&2; exec sleep 60")
+    with following(client, tmp_path, "--env-prefix=/shop/", "--", *program) as process:
+        logged(tmp_path, "started\n")
+    assert process.returncode == 128 + signal.SIGTERM
+    assert "Error" not in (tmp_path / "log").read_text()
+
+
 @pytest.mark.parametrize(
     ("end", "code"),
     [(subprocess.Popen.terminate, 3), (lambda process: process.send_signal(signal.SIGUSR1), 9)],

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import signal
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +29,9 @@ from kvstore.cli.grpc_log import importing_grpc
 from kvstore.cli.options import DURATION, RunsCommand, ServiceCommand
 from kvstore.cli.service_output.arguments import caller_options, namespace_option, selection
 from kvstore.client.registry.values import Health
+
+_STOPPED = (128 + signal.SIGTERM, 128 + signal.SIGINT)
+"""The exit codes of a program that has no handler for an ordinary stop signal."""
 
 
 class _OnChangeCommand(RunsCommand, ServiceCommand):
@@ -153,7 +158,10 @@ def on_change(
         raise bad_args("--exec-timeout does not apply to a program that keeps running; remove it")
     if not keep_credentials:
         drop_credentials()
-    if code := _run(session, settings, log_level):
+    code = _run(session, settings, log_level)
+    if settings.supervises and code in _STOPPED:
+        sys.exit(code)
+    if code:
         raise CliError(f"exit status {code}", code)
 
 
