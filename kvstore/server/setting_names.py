@@ -91,6 +91,9 @@ def key_hint(key: str, section: str, siblings: Collection[str], children: Iterab
 
     `siblings` are the keys beside it, and `children` those of its own mapping.
     """
+    parent, _, child = key.partition(".")
+    if parent in SECTIONS and child:
+        return f"indent it as {child} below the line `{parent}:`"
     local = SECTIONS.get(section, _TOP_LEVEL)
     known = (
         *local,

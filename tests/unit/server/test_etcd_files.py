@@ -93,6 +93,8 @@ CLIENT, PEER = "client-transport-security", "peer-transport-security"
         (f"{PEER}: {{log_level: warn}}", "to the top level as log-level", "log-level: warn"),
         (f"{CLIENT}: {{{PEER}: {{key-file: a}}}}", "to the top level", f"{PEER}: {{key-file: a}}"),
         ("allowed-cn: a", f"into the section {CLIENT} or {PEER}", f"{PEER}: {{allowed-cn: a}}"),
+        (f"{CLIENT}.cert-file: a", f"as cert-file below the line `{CLIENT}:`", "cert-file: a"),
+        (f"{PEER}.ca-file: a", f"as ca-file below the line `{PEER}:`", "peer-trusted-ca-file: a"),
         ("reuse-port: true", "section socket-options", "socket-options: {reuse-port: true}"),
         ("peer-transport-securty: {key-file: a}", f"mean {PEER}?", f"{PEER}: {{key-file: a}}"),
         ("ca-file: a", "did you mean trusted-ca-file?", "trusted-ca-file: a"),
