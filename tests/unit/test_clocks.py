@@ -31,6 +31,8 @@ ALLOWED = {
     "kvstore/store/member/runtime.py": 1,
     # Repairs are dated for `kvstore doctor`, and to delay frequent ones across restarts.
     "kvstore/store/member/data/member_files.py": 1,
+    # A forced cluster's revision jumps to the Unix time, as after a restore.
+    "kvstore/store/member/data/force_new_cluster.py": 1,
     # Display only: the time of a health check and the age of files and events.
     "kvstore/agent/health.py": 1,
     "kvstore/model/checks/probes.py": 1,

@@ -11,7 +11,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 from kvstore import errors
 from kvstore.base.metrics import Metrics
@@ -128,6 +128,8 @@ class LocalNode:
         self.is_isolated = False
         self.is_learner = False
         self.connected_members: list[int] = []
+        self.remote_members: list[int] = []
+        self.register_rpc = Mock()
         self.disk = SimpleNamespace(fenced_error=None)
         self.hashes = SimpleNamespace(at=self._hash_kv, of_state=self._hash)
         self.backups = SimpleNamespace(messages=self._backup)
