@@ -44,7 +44,7 @@ class ClusterHandlers(HandlerGroup):
     async def cluster(self, req: ApiRequest) -> Response:
         """Handles GET /cluster. The response is cached for one second.
 
-        Without that, a request takes 2.6 times the CPU time of three members on a two-core host.
+        Building it queries every member.
         """
         async with self._lock:
             now = asyncio.get_running_loop().time()

@@ -81,10 +81,8 @@ class _Scope:
 
 
 class _ServicesEvent:
-    """A services event, encoded once for each distinct combination of scope and permissions.
-
-    Without that, sending ten rows to 20 listeners takes 1.3 times the CPU time on a two-core host.
-    """
+    """A services event, encoded once for each distinct combination of scope and permissions, which
+    many listeners share."""
 
     def __init__(self, changes: RowChanges) -> None:
         self.changes = changes
@@ -547,7 +545,7 @@ def _read(message: bytes) -> KeyUpdate:
 
 _read_cached = lru_cache(maxsize=limits.KEY_EVENT_CACHE_SIZE)(_read)
 """Cached `_read`. Listeners on the same keys receive identical responses, which are converted only
-once. Without it, a put with 20 listeners takes 1.1 times the CPU time on a two-core host."""
+once."""
 
 
 def _event(event: Any) -> dict[str, Any]:

@@ -68,19 +68,15 @@ class RowChanges(NamedTuple):
 
 
 class ServiceList:
-    """One member's cache of service rows.
-
-    Without it, listing 100 of 300 services after a change takes 27 times the CPU time on a two-core
-    host.
-    """
+    """One member's cache of service rows, so that a change rebuilds only the rows it affects."""
 
     def __init__(self, registry: RegistryApi) -> None:
         self._registry = registry
         self._rows: dict[ServiceName, ServiceRow] = {}
         """Rows by service, with the most recently changed last."""
         self._lists: dict[UserPermissions | None, list[ServiceRow]] = {}
-        """The sorted rows that each recent user may read. Without them, the same list takes 2.1
-        times the CPU time."""
+        """The sorted rows that each recent user may read, so that a request need not filter and
+        sort them again."""
         self._self_preservation: dict[ServiceName, SelfPreservationRecord] = {}
         self._dirty: set[ServiceName] = set()
         """Services whose rows must be refreshed."""
@@ -287,8 +283,7 @@ def _parse_tail(tail: bytes) -> InstanceSummary | None:
     """Parses the summary from the end of a value written by the registry. Returns None for any
     other layout.
 
-    Without the cache, building the rows of 3,000 instances takes 1.9 times the CPU time on a
-    two-core host.
+    The result is cached, because many instances have the same tail.
     """
     match = _TAIL.fullmatch(tail)
     if match is None:
@@ -310,7 +305,7 @@ def _parse_tail(tail: bytes) -> InstanceSummary | None:
 def summarize(entry: CatalogEntry) -> InstanceSummary | None:
     """Returns an instance's summary, or None if the value is not an instance.
 
-    Most values are only partly parsed, because a full parse takes a hundred times as long.
+    Most values are only partly parsed, because a full parse is much slower.
     """
     if not entry.is_parsed:
         summary = _parse_tail(entry.value[entry.value.rfind(b'"stale":') :])

@@ -1,7 +1,4 @@
-"""Serves the web UI's static files. Each is read once and cached with its gzip form and ETag.
-
-Without the cache, a request for the index takes 20 times the CPU time on a two-core host.
-"""
+"""Serves the web UI's static files. Each is read once and cached with its gzip form and ETag."""
 
 from __future__ import annotations
 

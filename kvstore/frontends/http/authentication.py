@@ -1,8 +1,8 @@
 """Authenticates HTTP requests by token, password or client certificate.
 
-Clients send their password with every heartbeat, and verifying it takes a thousand times as long as
-the heartbeat itself, so the resulting token is cached. The cache stores only a hash of the
-password, keyed with a per-process secret. Changing a password invalidates its tokens.
+Clients send their password with every heartbeat, and verifying it takes far longer than the
+heartbeat itself, so the resulting token is cached. The cache stores only a hash of the password,
+keyed with a per-process secret. Changing a password invalidates its tokens.
 """
 
 from __future__ import annotations
@@ -151,11 +151,7 @@ class _CachedLogin:
 
 
 class LoginCache:
-    """Handles the Authorization header and caches password logins.
-
-    Without the cache, `eureka-heartbeat` with authentication takes 19 times the CPU time on a
-    two-core host, even at the lowest bcrypt cost.
-    """
+    """Handles the Authorization header and caches password logins, because bcrypt is slow."""
 
     def __init__(self, authenticator: HttpAuthenticator, calls: InProcessCalls) -> None:
         """`calls` is used to invoke etcd's Authenticate RPC."""

@@ -49,7 +49,7 @@ class HeaderDecoder[T]:
     `interpret` converts a header list into the caller's representation, and its result is cached.
     It receives None if the list exceeds `max_list_bytes`.
 
-    Without the cache, `etcd-get` takes 1.08 times the CPU time on a two-core host.
+    The cache saves decoding the same headers for every request.
     """
 
     __slots__ = ("_cache", "_capacity", "_entries", "_interpret", "_max_list", "_size")

@@ -125,8 +125,6 @@ class RequestReader:
     """Parses header lists and caches the results, because clients send the same headers repeatedly.
 
     If `serves_http` is true, non-gRPC requests resolve to `NON_GRPC` instead of being rejected.
-
-    Without the cache, `etcd-get` with deadlines takes 1.14 times the CPU time on a two-core host.
     """
 
     def __init__(
