@@ -15,12 +15,14 @@ from typing import Any, Final
 from kvstore.api.context import ExtensionContext
 from kvstore.base.audit_notes import note_change, note_retry
 from kvstore.base.bounded_cache import BoundedCache
-from kvstore.errors import EtcdError
+from kvstore.errors import Code, EtcdError, detach, lacks_space
 from kvstore.extensions.consul import limits
 from kvstore.extensions.consul.acl.access import Authorizer
 from kvstore.extensions.consul.catalog import operations as catalog_operations
+from kvstore.extensions.consul.catalog.nodes import ConsulNode
 from kvstore.extensions.consul.catalog.operations import (
     ObjectOperation,
+    OwnerChange,
     PendingCatalog,
     ResultBuilder,
     catalog_service,
@@ -42,6 +44,7 @@ from kvstore.extensions.consul.kv.operations import (
     DeniedError,
     InvalidOperationError,
     KvOperation,
+    KvOutcome,
     PreconditionError,
 )
 from kvstore.extensions.consul.kv.store import KeyStore
@@ -49,6 +52,7 @@ from kvstore.extensions.consul.model.services import instance_of, service_name_o
 from kvstore.frontends.http.api_base import ApiError
 from kvstore.frontends.http.half_close import rule_out_disconnect
 from kvstore.frontends.http.time_slicing import time_sliced
+from kvstore.model.instances import Instance
 from kvstore.model.names import ValidationError, instance_key, node_key
 from kvstore.pb.rpc_pb2 import TxnRequest
 from kvstore.registry.authorization import PRINCIPAL
@@ -136,9 +140,7 @@ class TxnEndpoint:
                 check_status=each.fields.get("Status"),
             )
         catalog_ops = CatalogOperations(self._context, self._view, others) if others else None
-        revision, outcome = await self._key_store.change(
-            [each for _, each in keys], catalog_ops, caught_up=caught_up
-        )
+        revision, outcome = await self._commit([each for _, each in keys], catalog_ops, caught_up)
         failed = [(keys[position][0], reason) for position, reason in outcome.errors]
         objects: list[tuple[int, Any]] = []
         if catalog_ops is not None:
@@ -175,6 +177,22 @@ class TxnEndpoint:
             return ConsulResult(fields)
         results = merge(pairs, objects, key=itemgetter(0))
         return ConsulResult(body=await _body(fields, results, pretty=req.has("pretty")))
+
+    async def _commit(
+        self, keys: list[KvOperation], catalog_ops: CatalogOperations | None, caught_up: bool
+    ) -> tuple[int, KvOutcome]:
+        """Like `KeyStore.change`, but a single check can change its status without space."""
+        while True:
+            try:
+                return await self._key_store.change(keys, catalog_ops, caught_up=caught_up)
+            except EtcdError as error:
+                updates_check = catalog_ops is not None and catalog_ops.check_owner is not None
+                if keys or not (updates_check and lacks_space(error)):
+                    raise
+                detach(error)
+            assert catalog_ops is not None
+            if revision := await catalog_ops.write_check_owner():
+                return revision, KvOutcome([], [])
 
 
 async def _parse(req: ConsulRequest, text: bytes) -> list[KvOperation | ObjectOperation]:
@@ -315,6 +333,8 @@ class CatalogOperations:
         self.errors: list[tuple[int, PreconditionError]] = []
         self.results: list[tuple[int, ResultBuilder]] = []
         """Result builders, paired with the indexes of their operations."""
+        self.check_owner: OwnerChange | None = None
+        """The change, if the only operation updates an existing check."""
 
     @property
     def only_reads(self) -> bool:
@@ -359,7 +379,44 @@ class CatalogOperations:
         if self.errors:
             return TxnRequest()
         self._removed_ttl_checks = pending.removed_ttl_checks()
+        if len(self._operations) == 1:
+            self.check_owner = pending.check_owner(self._operations[0][1])
         return pending.request()
+
+    async def write_check_owner(self) -> int:
+        """Writes `check_owner` as other check updates do, which can use the health reserve.
+        Returns the revision, or 0 if the owner has changed since it was evaluated."""
+        assert self.check_owner is not None
+        before, after = self.check_owner
+        if isinstance(before, ConsulNode) and isinstance(after, ConsulNode):
+            return await self._replace_node(before, after)
+        assert isinstance(before, Instance)
+        assert isinstance(after, Instance)
+        return await self._replace_service(before, after)
+
+    async def _replace_node(self, before: ConsulNode, after: ConsulNode) -> int:
+        replaced = await Registrar(self._context, self._view).change_node(
+            before.name, lambda current: after if current is before else current
+        )
+        if replaced is not before:
+            return 0
+        return (self._view.keys.nodes.get(before.name) or before).revision
+
+    async def _replace_service(self, before: Instance, after: Instance) -> int:
+        found: list[Instance] = []
+
+        def change(current: Instance, _now_ms: int) -> Instance:
+            found.append(current)
+            return after if current == before else current
+
+        try:
+            entry = await self._context.registry.update(before.name, change, caught_up=True)
+        except EtcdError as error:
+            if error.code is not Code.NOT_FOUND:
+                raise
+            detach(error)
+            return 0
+        return entry.revision if found[-1] == before else 0
 
     def _authorize(self, op: ObjectOperation, pending: PendingCatalog) -> bool:
         """Checks an operation against an ACL token. Returns whether its result is visible."""

@@ -56,6 +56,8 @@ ResultBuilder = Callable[[int], dict[str, Any]]
 PermissionCheck = Callable[[bytes, bool], None]
 """Raises `PreconditionError` unless the client may read the key, or write it if the flag is
 True."""
+OwnerChange = tuple[ConsulNode | Instance, ConsulNode | Instance]
+"""The node or service that has a check, before and after an update of the check."""
 
 
 def catalog_service(fields: Mapping[str, Any]) -> dict[str, Any]:
@@ -430,6 +432,19 @@ class PendingCatalog:
                     put_op(key, encode(instance), instance.lease) if instance else delete_op(key)
                 )
         return request
+
+    def check_owner(self, op: ObjectOperation) -> OwnerChange | None:
+        """Returns what `op` has changed if it has updated a check without adding or moving it."""
+        if op.kind != "Check" or op.verb not in ("set", "cas"):
+            return None
+        if (instance := self._with_check(op.node, op.id)) is not None:
+            before = self.found[instance.name].valid_instance
+            is_update = any(each.id == op.id for each in definitions_of(before))
+            return (before, instance) if is_update else None
+        stored, node = self._stored_nodes[op.node], self.nodes[op.node]
+        if stored is None or node is None or stored.check(op.id) is None:
+            return None
+        return stored, node
 
     def removed_ttl_checks(self) -> list[tuple[str, str]]:
         """Returns the node and ID of each TTL check that the transaction removes."""

@@ -7,13 +7,21 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from kvstore.model.names import (
     NODES_PREFIX,
     ServiceName,
 )
+from kvstore.pb.rpc_pb2 import AlarmRequest
 from kvstore.registry.catalog import CatalogEntry
+from kvstore.store.statemachine import MEMBER, CommandKind
+from kvstore.store.statemachine.features import TEAMS
+from kvstore.store.statemachine.quotas.commands import count_payload, set_payload
+from kvstore.store.statemachine.quotas.table import Limits, Subject, SubjectKind
 from tests.support.event_loops import on_loop
 from tests.support.in_process.frontend_users import Users
+from tests.unit.extensions.consul.acl.test_acl import node_of
 from tests.unit.extensions.consul.api import ConsulClient, json_of, serving
 
 ADDRESS = "10.0.0.9"
@@ -144,6 +152,53 @@ async def test_external_monitor_updates_checks_with_cas(tmp_path: Path) -> None:
         (removed,) = await errors(consul, check("delete-cas", "ping", ModifyIndex=1))
         assert removed[1] == 'failed to delete check "ping" on node "ext", index is stale'
         assert await txn(consul, check("delete", "ping"), check("delete", "ping")) == []
+        assert len(await consul.get("health/service/Web_App?passing")) == 1
+
+
+async def fill_store(consul: ConsulClient) -> None:
+    alarm = AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE")
+    await node_of(consul).write_async(CommandKind.ALARM, alarm.SerializeToString(), MEMBER)
+
+
+async def fill_quota(consul: ConsulClient) -> None:
+    member, subject = node_of(consul), Subject(SubjectKind.PREFIX, b"/")
+    await member.maintenance.features.demand(TEAMS)
+    for payload in (set_payload([(subject, Limits(size_bytes=1))]), count_payload(subject)):
+        await member.write_async(CommandKind.QUOTAS, payload, MEMBER)
+
+
+@pytest.mark.parametrize("fill", [fill_store, fill_quota])
+@pytest.mark.parametrize("check_id", ["alive", "ping"])
+@on_loop
+async def test_single_check_changes_its_status_without_space(
+    tmp_path: Path, fill: Any, check_id: str
+) -> None:
+    async with serving(tmp_path) as consul:
+        await with_web(consul)
+        await txn(consul, check("set", "ping", Name="Ping", Status="passing"))
+        await fill(consul)
+
+        async def existing() -> Any:
+            checks = await consul.get("health/node/ext")
+            return next(each for each in checks if each["CheckID"] == check_id)
+
+        failed = {**await existing(), "Status": "critical", "Output": "connection refused"}
+        update = {"Check": {"Verb": "cas", "Check": failed}}
+        for rejected in (
+            [update, {"KV": {"Verb": "delete", "Key": "made"}}],
+            [check("set", "new", Name="New", Status="critical")],
+            [check("set", "new", Name="New", Status="critical", ServiceID="web-1")],
+        ):
+            assert (await consul.request("PUT", "txn", rejected)).status == 429
+
+        answers = await asyncio.gather(*(consul.request("PUT", "txn", [update]) for _ in range(8)))
+        assert sorted(each.status for each in answers) == [200] + 7 * [409]
+        (result,) = json_of(min(answers, key=lambda each: each.status))["Results"]
+        assert result["Check"]["ModifyIndex"] == (await existing())["ModifyIndex"]
+        assert await consul.get("health/service/Web_App?passing") == []
+
+        recovered = {**await existing(), "Status": "passing", "Output": "x" * 100}
+        await txn(consul, {"Check": {"Verb": "cas", "Check": recovered}})
         assert len(await consul.get("health/service/Web_App?passing")) == 1
 
 
