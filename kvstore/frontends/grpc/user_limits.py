@@ -20,12 +20,14 @@ from kvstore.store.member.users import Principal
 _ESSENTIAL_METHODS: Final = frozenset(
     (
         *("Delete", "DeleteNamespace", "DeleteRange", "Deregister", "Resign", "Unlock"),
+        *("DeleteHistory", "DeletePlan", "RoleDelete", "UserDelete"),
+        *("Revoke", "RevokeKey", "RevokeNamespace", "RoleRevokePermission", "UserRevokeRole"),
         *("LeaseRevoke", "RevokeLeases", "Ack", "Drain", "Heartbeat", "SetStatus"),
         *("GetUsage", "ListQuotas", "RemoveQuota", "SetQuotas"),
     )
 )
-"""The methods of any service that no rate limit delays: those that delete, renew or report health,
-and those with which a user finds out about its quota or an administrator changes it."""
+"""The methods of any service that no rate limit delays: those that delete, revoke, renew or report
+health, and those with which a user finds out about its quota or an administrator changes it."""
 _WATCHING_PREFIXES: Final = ("Watch", "Observe")
 """A server stream whose method begins with one of these counts as a watch."""
 

@@ -12,7 +12,7 @@ from itertools import count
 import pytest
 
 from kvstore import client as clients
-from kvstore.client import Client, quotas, users
+from kvstore.client import Client, config, quotas, users
 from kvstore.client.registry import Status
 from kvstore.registry.usage.metrics import SUBJECTS_MAX
 from tests.support.command import kvstore
@@ -218,6 +218,18 @@ def test_user_rotates_its_own_token_until_that_expires(teams):
     with pytest.raises(clients.UnauthenticatedError):
         teams.client(brief).call(users.token_rotate())
     until(lambda: (brief, brief) not in teams.root.call(users.token_list()), "the deletion")
+
+
+def test_rate_limit_does_not_keep_a_user_from_revoking_or_deleting(teams):
+    name = teams.add()
+    teams.root.call(users.user_grant_role(name, "root"))
+    teams.root.call(users.token_create(f"{name}-leaked", name))
+    teams.root.call(config.apply(f"/namespaces/{name}/", {"a": "1"}))
+    teams.root.call(quotas.set_quota(user=name, rate=0))
+    client = teams.client(name)
+    client.call(users.token_revoke(f"{name}-leaked"))
+    client.call(config.delete_history(f"/namespaces/{name}/"))
+    assert (f"{name}-leaked", name) not in teams.root.call(users.token_list())
 
 
 def test_former_secret_works_but_cannot_take_the_token_back(teams):
