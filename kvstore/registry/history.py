@@ -373,7 +373,7 @@ class History:
             raise EtcdError(
                 Code.OUT_OF_RANGE,
                 f"cannot find that time: later history is dated {rfc3339(dated_ms)}; correct the "
-                "members' clocks, and upgrade and start every member",
+                "members' clocks",
             )
         if not revision:
             raise _too_old(oldest)

@@ -896,8 +896,9 @@ def _is_silent(entry: CatalogEntry) -> bool:
 # ---- log time ------------------------------------------------------------------------------------
 # Log time is the replicated clock that dates the service history. It follows the latest clock of
 # any proposer, so one clock that is far ahead would freeze it until real time catches up. If that
-# happens, the leader enables the feature `CLOCK_CORRECTION` and sets log time back. From then on,
-# log time makes large jumps only to the median of the members' clocks.
+# happens, or the leader finds that its own clock would cause it, the leader enables the feature
+# `CLOCK_CORRECTION` and sets log time. From then on, log time makes large jumps only to the median
+# of the members' clocks.
 
 
 async def _update_log_time(member: Member, term: int, has_instances: bool) -> None:
@@ -911,7 +912,9 @@ async def _update_log_time(member: Member, term: int, has_instances: bool) -> No
         # Log time may have followed this member's own clock, so every step asks the others.
         median_ms = await median_clock_ms(member, member.machine.clock_ms)
         behind_ms, payload = median_ms - member.machine.clock_ms, median_ms.to_bytes(8)
-        if behind_ms < -JOURNAL_STEP_MAX_MS or (is_enabled and behind_ms >= step_ms):
+        is_fast = member.wall_ms() > median_ms + JOURNAL_STEP_MAX_MS
+        is_due = behind_ms >= step_ms if is_enabled else is_fast
+        if is_due or behind_ms < -JOURNAL_STEP_MAX_MS:
             await features.demand(CLOCK_CORRECTION)
             await awaited(partial(member.write, CommandKind.SET_CLOCK, payload, term=term))
         elif is_step and not is_jump:

@@ -107,6 +107,20 @@ async def test_leader_whose_clock_stays_ahead_corrects_log_time(tmp_path):
         assert await error_ms(follower) < 12_000
 
 
+@on_loop
+async def test_leader_whose_clock_is_ahead_does_not_misdate_other_members_events(tmp_path):
+    async with registry_cluster(tmp_path, "a", "b", "c") as cluster:
+        leader, follower = await cluster.leader(), await cluster.follower()
+        for registry in cluster.registries.values():
+            set_clock(registry)
+        await add(follower, 0)
+        set_clock(leader, YEAR_MS)
+        await asyncio.sleep(1)
+        time_ms = await add(follower, 1)
+        assert await error_ms(follower) < 2_000
+        assert await count_at(follower, time_ms) == 2
+
+
 @pytest.mark.parametrize("is_leader", [True, False])
 @on_loop
 async def test_one_clock_of_two_that_is_behind_does_not_move_log_time(tmp_path, is_leader):
