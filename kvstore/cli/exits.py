@@ -27,8 +27,8 @@ _QUORUM_HINT: Final = (
     "check that a quorum of members is running: `kvstore endpoint status --cluster`"
 )
 _HINTS: Final = {
-    "etcdserver: mvcc: database space exceeded": "delete keys, then `kvstore compaction`,"
-    " `kvstore defrag` and `kvstore alarm disarm`",
+    "etcdserver: mvcc: database space exceeded": "delete keys, or raise --quota-backend-bytes; "
+    "`kvstore doctor` shows what uses the space",
     "etcdserver: no leader": _QUORUM_HINT,
     "etcdserver: request timed out": _QUORUM_HINT,
 }

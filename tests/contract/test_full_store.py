@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.client import Client, NoSpaceError, PermissionDeniedError
+from kvstore.client import Client, NoSpaceError, PermissionDeniedError, config
 from kvstore.client.registry import Check, Health, Selection, Settings, TcpCheck
 from kvstore.pb import rpc_pb2
 from tests.contract.drivers import DeniedError, Driver, RequestError, each_driver, new_name
@@ -154,6 +154,15 @@ def test_health_changes_on_every_api(member: Member) -> None:
         assert _routable(client, "shop")
         with pytest.raises(NoSpaceError):
             client.put("key", "value")
+
+
+def test_config_apply_says_how_to_delete(member: Member) -> None:
+    with Client(member.server.endpoint) as client:
+        client.call(config.apply("/shop/", {"a": "1"}))
+        _raise_nospace(member.server)
+        with pytest.raises(NoSpaceError) as raised:
+            client.call(config.apply("/shop/", {}, prune=True))
+        assert "kvstore del" in raised.value.detail
 
 
 def test_a_lapsed_consul_ttl_check_recovers(member: Member) -> None:

@@ -15,7 +15,7 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
-from kvstore.errors import COMPACTED, Code, EtcdError, detach
+from kvstore.errors import COMPACTED, NO_SPACE, Code, EtcdError, detach
 from kvstore.extensions.config import limits
 from kvstore.extensions.config.history import History
 from kvstore.extensions.config.plan import Plan, Values, add_changes, make_plan
@@ -87,6 +87,11 @@ class Applier:
                 if (result := await self._attempt(desired)) is not None:
                     return result
             except EtcdError as error:
+                if error == NO_SPACE:
+                    raise NO_SPACE.with_detail(
+                        "every change of a configuration stores a version; free space with "
+                        "`kvstore del`, or raise --quota-backend-bytes"
+                    ) from None
                 if error != COMPACTED:
                     raise
                 detach(error)
