@@ -16,11 +16,10 @@ import errno
 import os
 import re
 import select
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-if sys.platform != "win32":
+with suppress(ImportError):  # Windows lacks this module, and never forks.
     import resource
 
 __all__ = (
