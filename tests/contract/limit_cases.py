@@ -8,7 +8,7 @@ import json
 import re
 import socket
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -319,12 +319,12 @@ def mesh_resources(c: Client, size: int) -> bool:
     return c.rpc(MESH + "Apply", files=[rules(size)], dry_run=True)
 
 
-def apply_route(c: Client, route: dict[str, Any]) -> bool:
+def apply_route(c: Client, route: dict[str, Any], hosts: Sequence[str] = ("web",)) -> bool:
     resource = {
         "apiVersion": "networking.istio.io/v1",
         "kind": "VirtualService",
         "metadata": {"name": "web"},
-        "spec": {"hosts": ["web"], "http": [route]},
+        "spec": {"hosts": hosts, "http": [route]},
     }
     file = {"name": "route.yaml", "content": json.dumps(resource).encode()}
     return c.rpc(MESH + "Apply", files=[file], dry_run=True)
@@ -334,6 +334,24 @@ def apply_route(c: Client, route: dict[str, Any]) -> bool:
 def route_destinations(c: Client, size: int) -> bool:
     targets = [{"destination": {"host": each}, "weight": 1} for each in names(size)]
     return apply_route(c, {"route": targets})
+
+
+@case("HTTP matches of a mesh resource", GRPC)
+def route_matches(c: Client, size: int) -> bool:
+    matches = [{"uri": {"prefix": f"/{each}"}} for each in names(size)]
+    return apply_route(c, {"match": matches, "route": [{"destination": {"host": "web"}}]})
+
+
+@case("HTTP routes of a mesh resource, with one copy for each match and host", GRPC, overhead=2**21)
+def route_copies(c: Client, size: int) -> bool:
+    hosts, values, value_bytes = 4, 4, 16_000
+    matches = names(-(-size // (hosts * values * value_bytes)))
+    route = {
+        "match": [{"uri": {"prefix": f"/{each}"}} for each in matches],
+        "route": [{"destination": {"host": "web"}}],
+        "headers": {"request": {"add": dict.fromkeys(names(values), "x" * value_bytes)}},
+    }
+    return apply_route(c, route, [*names(hosts)])
 
 
 @case("Headers that a mesh route adds to a request or response", GRPC)

@@ -8,6 +8,7 @@ import ssl
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from select import select
 
 import pytest
 
@@ -100,8 +101,9 @@ def test_revocation_closes_open_connections(ca: CertificateAuthority, tmp_path: 
     with cluster, open_with(stolen) as carol, open_with(issued(ca, "alice")) as alice:
         assert (status(carol), status(alice)) == (200, 200)
         revoked.write_bytes(ca.revoke(stolen))
-        until(lambda: status(carol) == 0, "the revoked certificate's connection is closed")
-        assert status(alice) == 200
+        until(lambda: select([carol.sock], [], [], 0)[0], "the member closes a connection")
+        # OpenSSL can report a failed write again on the thread's next connection, so it goes last.
+        assert (status(alice), status(carol)) == (200, 0)
 
 
 def test_every_client_port_requires_a_valid_certificate(

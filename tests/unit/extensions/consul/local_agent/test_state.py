@@ -48,7 +48,7 @@ async def test_only_edited_tags_replace_overridden_ones_after_a_restart(tmp_path
 async def test_results_are_written_with_the_token_of_a_check(tmp_path):
     state, valid, written = state_with(tmp_path / "state", "a"), {"service", "check"}, []
 
-    async def call(_method, _path, token, body):
+    async def call(_method, _path, token, body, secret):
         if token not in valid:
             raise ApiError(403, "ACL not found")
         written.append((token, body["Checks"][0]["Status"]))
