@@ -113,7 +113,7 @@ class DiagnosticsService(RpcService):
                     permissions
                     and each.prefix
                     and len(each.writers) < _LISTED
-                    and permissions.writable.within(each.prefix, each.prefix[:-1] + b"0")
+                    and permissions.writable.overlaps(each.prefix, each.prefix[:-1] + b"0")
                 ):
                     each.writers.append(name)
             await asyncio.sleep(0)

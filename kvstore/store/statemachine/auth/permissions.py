@@ -9,7 +9,7 @@ of one zero byte means all keys from that key onward.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from typing import Final
 
@@ -83,6 +83,11 @@ class KeyRanges:
         if namespace not in self.mesh_namespaces or kind in self._excluded_kinds:
             return end
         return max(end or b"", end_of(root + namespace + b"/"))
+
+    def overlaps(self, start: bytes, stop: bytes) -> bool:
+        """Returns whether `within` would find anything in [start, stop), which is not empty."""
+        position = bisect_left(self._starts, stop) - 1
+        return position >= 0 and (self._ends[position] == _NO_END or self._ends[position] > start)
 
     def within(self, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes | None]]:
         """Returns the intersection of the ranges with [start, stop). An end of None is unbounded.

@@ -191,6 +191,7 @@ class AuthState:
         self.logouts = logouts
         """The sessions that have been ended."""
         self._by_user: dict[str, UserPermissions | None] = {}
+        self._by_roles: dict[tuple[str, ...], UserPermissions] = {}
         self._by_principal: dict[bytes, UserPermissions | EtcdError | None] = {}
         self._by_token: BoundedCache[object, UserPermissions] = BoundedCache(_CACHE_MAX)
         self._secrets: _TokenSecrets | None = None
@@ -375,13 +376,28 @@ class AuthState:
         return self._by_user[name]
 
     def _granted(self, user: User) -> UserPermissions:
-        """Returns the permissions of a user's roles, without the keys of ZooKeeper's tree."""
-        readable, writable = self._merged(user.roles)
-        merged = UserPermissions(readable, writable, user=Grantee(user.name, user.roles))
+        """Returns the permissions of a user. Users with the same roles share their ranges."""
+        shared = self._by_roles.get(user.roles)
+        if shared is None:
+            shared = self._by_roles[user.roles] = self._granted_to_roles(user.roles)
+        grantee = Grantee(user.name, user.roles)
+        if not self.tree_prefixes:
+            return UserPermissions(shared.readable, shared.writable, user=grantee)
+        return UserPermissions(
+            shared.readable,
+            shared.writable,
+            in_tree=UserPermissions(shared.in_tree.readable, shared.in_tree.writable, user=grantee),
+            user=Grantee(user.name, user.roles, self.tree_prefixes),
+        )
+
+    def _granted_to_roles(self, roles: tuple[str, ...]) -> UserPermissions:
+        """Returns the permissions of some roles, without the keys of ZooKeeper's tree."""
+        readable, writable = self._merged(roles)
+        merged = UserPermissions(readable, writable)
         prefixes = self.tree_prefixes
         if not prefixes:
             return merged
-        tree_readable, tree_writable = self._merged([TREE_KEYS] if TREE_KEYS in user.roles else [])
+        tree_readable, tree_writable = self._merged([TREE_KEYS] if TREE_KEYS in roles else [])
         return UserPermissions(
             KeyRanges(
                 readable.without(prefixes) + tree_readable.without(()), readable.mesh_namespaces
@@ -392,7 +408,6 @@ class AuthState:
                 namespaces.ADMIN_KINDS,
             ),
             in_tree=merged,
-            user=Grantee(user.name, user.roles, prefixes),
         )
 
     def _merged(self, names: Iterable[str]) -> tuple[KeyRanges, KeyRanges]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from itertools import combinations
 
 import pytest
 
@@ -19,7 +20,7 @@ from kvstore.store.statemachine.auth.changes import (
 from kvstore.store.statemachine.auth.permissions import KeyRanges
 from kvstore.store.statemachine.auth.principal import MEMBER, AuthMethod, Principal, split, unpack
 from kvstore.store.statemachine.auth.records import delete_auth
-from kvstore.store.statemachine.auth.state import AuthState
+from kvstore.store.statemachine.auth.state import AuthState, Role, User
 from kvstore.store.statemachine.command import encode_as
 from kvstore.store.storage.store import Store
 from raft.types import Entry, EntryKind
@@ -140,6 +141,31 @@ def test_adjacent_and_overlapping_ranges_are_merged() -> None:
     assert ranges.within(b"", None) == [(b"a", b"e"), (b"x", None)]
     assert ranges.within(b"b", b"y") == [(b"b", b"e"), (b"x", b"y")]
     assert ranges.within(b"e", b"x") == []
+
+
+def test_overlap_agrees_with_the_intersection() -> None:
+    bounds = [b"", b"a", b"b", b"c", b"d", b"e", b"e\x00", b"f", b"x", b"y", b"z"]
+    for ranges in (KeyRanges(), KeyRanges([(b"b", b"d"), (b"e", b""), (b"y", b"\x00")])):
+        for start, stop in combinations(bounds, 2):
+            assert ranges.overlaps(start, stop) == bool(ranges.within(start, stop))
+
+
+@pytest.mark.parametrize("tree_prefixes", [(), (b"/tree/",)])
+def test_users_with_the_same_roles_share_their_ranges(tree_prefixes: tuple[bytes, ...]) -> None:
+    roles = {name: Role(name, (), ((name, True),)) for name in ("pay", "shop")}
+    teams = {f"user{number}": "pay" if number % 2 else "shop" for number in range(20)}
+    users = {name: User(name, b"", (team,), True, 1, 1) for name, team in teams.items()}
+    auth = AuthState(enabled=True, users=users, roles=roles, tree_prefixes=tree_prefixes)
+    ranges: set[KeyRanges] = set()
+    for name, team in teams.items():
+        permissions = auth.permissions(Principal(AuthMethod.CERTIFICATE, name))
+        assert permissions is not None
+        for each in (permissions, permissions.in_tree):
+            assert each.user is not None
+            assert each.user.name == name
+            assert each.writable.covers(b"/namespaces/pay/k", b"") == (team == "pay")
+            ranges.update((each.readable, each.writable))
+    assert len(ranges) == (8 if tree_prefixes else 4)
 
 
 def test_command_with_principal_has_its_keys_counted() -> None:
