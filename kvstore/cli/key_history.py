@@ -1,7 +1,8 @@
 """Reads the versions of a key through etcd's API, which has no request for them.
 
 Each version names the revision that wrote it, so reading just before that revision yields the
-previous one. That ends where the key did not exist. Only a watch can show what came before.
+previous one. That ends where the key did not exist. Only a watch can show what came before, and it
+searches the whole history. Versions are therefore read one by one only if that can avoid the watch.
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ def read_history(
         if len(events) == wanted:
             return KeyHistory(header, events[:limit], more=True, compact_revision=0)
         revision = kv.mod_revision - 1
+        if wanted is None or wanted - len(events) >= kv.version:
+            break
         try:
             kv = client.get(key, revision=revision)
         except CompactedError:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
+from kvstore.cli.key_history import read_history
 from kvstore.client import Client
 from kvstore.pb import rpc_pb2
 from tests.support.cli_output import Output, run
@@ -21,6 +23,18 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
         make_cluster(tmp_path_factory.mktemp("cluster")) as cluster,
         Client(cluster.endpoints) as client,
     ):
+        yield client
+
+
+@pytest.fixture(scope="module")
+def long_history(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+    """An uncompacted store whose key has more versions than one response of a watch holds."""
+    with (
+        make_cluster(tmp_path_factory.mktemp("history")) as cluster,
+        Client(cluster.endpoints) as client,
+    ):
+        for _ in range(1_200):
+            client.put("busy", "v")
         yield client
 
 
@@ -109,3 +123,16 @@ def test_history_crosses_deletions_and_ends_at_the_compaction(client: Client) ->
     result = cli(client, "history", "k")
     assert (result.code, result.stdout) == (7, b"")
     assert "compacted" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("limit", "reads", "watches"), [(0, 1, 1), (1_200, 1, 1), (5_000, 1, 1), (3, 4, 0)]
+)
+def test_history_reads_single_versions_only_to_avoid_a_watch(
+    long_history: Client, limit: int, reads: int, watches: int
+) -> None:
+    spy = Mock(wraps=long_history)
+    found = read_history(spy, b"busy", revision=0, limit=limit, timeout_s=30)
+    versions = [each.kv.version for each in found.events]
+    assert versions == list(range(1_200, 0, -1))[: limit or None]
+    assert (spy.range.call_count + spy.get.call_count, spy.watch.call_count) == (reads, watches)
