@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -48,6 +48,34 @@ class UsageRow:
     rejected: int = 0
 
 
+type _Roles = tuple[str, ...]
+"""Stands for all users that have exactly these roles."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Counts[K]:
+    """The leases of each user or group of users, and its activity on each member."""
+
+    leases: Mapping[K, int]
+    unused_leases: Mapping[K, int]
+    activity: Sequence[Mapping[K, Activity]]
+
+    def add_to(self, row: UsageRow, keys: Collection[K]) -> None:
+        """Adds the counts of some users or groups to a row."""
+        for key in keys:
+            row.leases += self.leases.get(key, 0)
+            row.unused_leases += self.unused_leases.get(key, 0)
+        for by_key in self.activity:
+            if activities := [by_key[key] for key in keys if key in by_key]:
+                total = _total(activities)
+                row.watches += total.watches
+                row.requests_per_s += total.requests_per_s
+                row.member_watches = max(row.member_watches, total.watches)
+                row.member_requests_per_s = max(row.member_requests_per_s, total.requests_per_s)
+                row.delayed += total.delayed
+                row.rejected += total.rejected
+
+
 class RowBuilder:
     """Builds rows from the current state of a member."""
 
@@ -62,8 +90,10 @@ class RowBuilder:
         self._machine = machine
         self._activity = activity
         self._counted = counted
-        self._unused_leases = unused_leases
         self._unowned_leases = len(machine.leases) - sum(machine.lease_counts.values())
+        leases = {**machine.lease_counts, "": self._unowned_leases}
+        self._by_user = _Counts(leases, unused_leases, activity)
+        self._by_roles = _by_roles(machine.auth, self._by_user)
         self._writers = _writers_by_namespace(machine.auth)
 
     def users(self) -> list[Subject]:
@@ -82,32 +112,40 @@ class RowBuilder:
         if subject.has_keys:
             row.stored = machine.usage.get(subject) or self._counted.get(subject.name) or row.stored
         if subject.kind == SubjectKind.NAMESPACE:
-            self._add_users(row, self._writers.get(subject.name.decode(), ()))
+            self._by_roles.add_to(row, self._writers.get(subject.name.decode(), ()))
         elif not subject.has_keys:
-            self._add_users(row, users_of(machine.auth, subject))
+            self._by_user.add_to(row, users_of(machine.auth, subject))
         return row
 
-    def _add_users(self, row: UsageRow, names: Collection[str]) -> None:
-        counts = self._machine.lease_counts
-        for name in names:
-            row.leases += counts.get(name, 0) if name else self._unowned_leases
-            row.unused_leases += self._unused_leases.get(name, 0)
-        for by_user in self._activity:
-            activities = [by_user[name] for name in names if name in by_user]
-            watches = sum(each.watches for each in activities)
-            requests_per_s = sum(each.requests_per_s for each in activities)
-            row.watches += watches
-            row.requests_per_s += requests_per_s
-            row.member_watches = max(row.member_watches, watches)
-            row.member_requests_per_s = max(row.member_requests_per_s, requests_per_s)
-            row.delayed += sum(each.delayed for each in activities)
-            row.rejected += sum(each.rejected for each in activities)
+
+def _total(activities: Sequence[Activity]) -> Activity:
+    return Activity._make(map(sum, zip(*activities, strict=True)))
 
 
-def _writers_by_namespace(auth: AuthState) -> dict[str, set[str]]:
-    writers: dict[str, set[str]] = {}
+def _by_roles(auth: AuthState, counts: _Counts[str]) -> _Counts[_Roles]:
+    """Adds up the users with the same roles once, instead of for each of their namespaces."""
+    return _Counts(
+        _merged(auth, counts.leases, sum),
+        _merged(auth, counts.unused_leases, sum),
+        [_merged(auth, each, _total) for each in counts.activity],
+    )
+
+
+def _merged[T](
+    auth: AuthState, by_user: Mapping[str, T], total: Callable[[list[T]], T]
+) -> dict[_Roles, T]:
+    groups: dict[_Roles, list[T]] = {}
+    for name, value in by_user.items():
+        if (user := auth.users.get(name)) is not None:
+            groups.setdefault(user.roles, []).append(value)
+    return {roles: total(values) for roles, values in groups.items()}
+
+
+def _writers_by_namespace(auth: AuthState) -> dict[str, set[_Roles]]:
+    writers: dict[str, set[_Roles]] = {}
     for role in auth.roles.values():
+        groups = {auth.users[name].roles for name in auth.users_with_role(role.name)}
         for namespace, is_writable in role.namespaces:
             if is_writable:
-                writers.setdefault(namespace, set()).update(auth.users_with_role(role.name))
+                writers.setdefault(namespace, set()).update(groups)
     return writers
