@@ -330,12 +330,10 @@ class MemoryStore:
         return _Image(b"".join(chunks), lambda: self._closed)
 
     def copy_to(self, path: Path, *, stop: Callable[[], bool] = lambda: False) -> None:
-        store_point("store.before_copy", path)
         txn = self.read()
         try:
             with path.open("xb") as file:
                 self.copy_into(txn, file.write, stop=stop)
-            store_point("store.after_copy", path)
         except CopyCanceledError:
             path.unlink(missing_ok=True)
             raise CopyCanceledError(path) from None

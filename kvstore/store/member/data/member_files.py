@@ -39,7 +39,7 @@ from kvstore.store.storage.errors import (
     StoreCorruptError,
     WalMissingError,
 )
-from kvstore.store.storage.fault_points import disk_point
+from kvstore.store.storage.fault_points import disk_point, store_point
 from kvstore.store.storage.layout import DAMAGED_SUFFIX, Layout, StoreMark, StoreTrust
 from kvstore.store.storage.lmdb.engine import check_engine
 from kvstore.store.storage.snapshot_stream import LiveSnapshot, SnapshotStream
@@ -495,6 +495,7 @@ class MemberFiles:
     def copy_store(self, stop: Callable[[], bool] = lambda: False, repack: bool = False) -> None:
         """Makes a compact copy of the store for `take_next_store`, as of the last commit."""
         self.drop_next_store()
+        store_point("store.before_copy", self._next_store)
         if repack:
             self.verify_store(stop)
             try:
@@ -505,6 +506,7 @@ class MemberFiles:
             self.store.verify_pages()
         else:
             self.store.copy_to(self._next_store, stop=stop)
+        store_point("store.after_copy", self._next_store)
 
     def update_copy(self, entries: list[Entry]) -> None:
         """Applies those of the entries to the copy that it lacks, and syncs it."""

@@ -285,7 +285,6 @@ class LmdbStore:
         store_point("store.after_final_sync", self._path)
 
     def copy_to(self, path: Path, *, stop: Callable[[], bool] = lambda: False) -> None:
-        store_point("store.before_copy", path)
         try:
             with (
                 contextlib.closing(self.read()) as txn,
@@ -296,7 +295,6 @@ class LmdbStore:
                 self.copy_into(txn, file.write, stop=stop)
                 file.flush()
                 os.fdatasync(file.fileno())
-                store_point("store.after_copy", path)
                 undo.pop_all()
         except CopyCanceledError:
             raise CopyCanceledError(path) from None
