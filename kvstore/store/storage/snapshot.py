@@ -246,10 +246,10 @@ class TempSnapshot:
         self._disk = disk
         self._path = directory / name
         self._temp_path = directory / (name + _TEMP_SUFFIX)
+        self._buffer = direct_io_buffer(write_bytes)
         disk.unlink(self._temp_path)
         self._file: File | None = disk.create(self._temp_path)
         self._file.bypass_cache()
-        self._buffer = direct_io_buffer(write_bytes)
         self._filled = 0
         self._position = 0
         self._synced = 0
@@ -260,6 +260,7 @@ class TempSnapshot:
         return self
 
     def __exit__(self, *failure: object) -> None:
+        self._buffer.release()  # The traceback of a failure can keep this object alive.
         if self._file is not None:
             self._file.close()
             self._file = None

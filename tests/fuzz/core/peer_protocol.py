@@ -249,7 +249,8 @@ class _PeerPort(_Port):
                 await reception.task
             # The worker runs jobs in order, so cleanup is complete when this one returns.
             await self._worker.run(lambda: None)
-            assert not list(self._directory.iterdir()), "a temporary file was not removed"
+            left = [each.name for each in self._directory.iterdir()]
+            assert not left, f"these temporary files were not removed: {left}"
         await settle()
 
     async def close(self) -> None:
