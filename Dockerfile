@@ -18,7 +18,7 @@ COPY kvstore kvstore
 RUN build=source \
  && if [ "$KVSTORE_COMPILE" = 1 ]; then \
       build=compiled; \
-      echo "Compiling kvstore, which takes about seven minutes on a slow two-core host."; \
+      echo "Compiling kvstore, which takes about 15 minutes on a slow two-core host."; \
       echo "The compiled build handles 20 to 40% more key-value requests and registrations."; \
       echo "To skip this, use --build-arg KVSTORE_COMPILE=0, or unset that variable for Compose."; \
     fi \

@@ -25,10 +25,10 @@ run: setup ## Start a three-member cluster on loopback, with data in ./data
 	@if scripts/compile --check; then export PYTHONPATH="$(CURDIR)/build/compiled" PYTHONSAFEPATH=1; fi; \
 	  exec .venv/bin/kvstore local --nodes 3 --data $(DATA)
 
-compiled: setup-dev ## Optional: compile the hot paths for `make run` (7 minutes on a slow host; 20 to 40% more key-value requests)
+compiled: setup-dev ## Optional: compile the hot paths for `make run` (15 minutes on a slow host; 20 to 40% more key-value requests)
 	@scripts/compile
 
-wheel: setup-dev ## Build the compiled wheel for this platform and Python, and its SBOM, in dist (7 minutes on a slow host)
+wheel: setup-dev ## Build the compiled wheel for this platform and Python, and its SBOM, in dist (15 minutes on a slow host)
 	@scripts/compile --wheel
 	@PYTHONWARNINGS=ignore .venv/bin/cyclonedx-py requirements requirements-run.lock --pyproject pyproject.toml --output-reproducible \
 	  -o dist/kvstore.cdx.json

@@ -1,7 +1,7 @@
 # A three-member cluster on one host. Run `docker compose up --build`, then
 #   kvstore --endpoints 127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 put greeting hello
 # The image is pure Python. `KVSTORE_COMPILE=1 docker compose up --build` uses the compiled build instead, which handles
-# 20 to 40% more key-value requests and registrations, but takes about seven minutes to compile on a slow two-core host.
+# 20 to 40% more key-value requests and registrations, but takes about 15 minutes to compile on a slow two-core host.
 # Client ports are published on the loopback address only; data lives in named volumes. They also serve HTTP, and
 # are published a second time, so that the web UI is at http://127.0.0.1:2381/ as after `make run`.
 # `docker compose --profile demo up --build` adds a service in three languages and a client that calls it
