@@ -54,7 +54,10 @@ _CACHED_HEAD_BYTES_MAX: Final = 512
 _LOGIN: Final = re.compile(rb"authorization:|cookie:|sec-websocket-protocol:", re.IGNORECASE)
 _SALT: Final = secrets.token_bytes(16)
 _CHUNK_SIZE: Final = re.compile(rb"0*([0-9a-fA-F]{1,15})[ \t]*(?:;[\t -~\x80-\xff]*)?")
-_TRAILER: Final = re.compile(rb"[!-9;-~]+:[^\r\n\0]*")
+_TRAILER: Final = re.compile(
+    rb"(?!content-length:|transfer-encoding:)[!-9;-~]+:[^\r\n\0]*", re.IGNORECASE
+)
+"""A trailer must not contain framing, because a proxy could then end the request elsewhere."""
 _LINES_PER_ITERATION: Final = 256
 
 

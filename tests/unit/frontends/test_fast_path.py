@@ -263,13 +263,15 @@ async def test_a_pipelined_request_does_not_inherit_the_principal() -> None:
         PUT + b"Transfer-Encoding: chunked\r\nContent-Length: 5\r\n\r\n0\r\n\r\n",
         PUT + b"Transfer-Encoding: chunked\r\n\r\n1\r\nab\r\n0\r\n\r\n",
         PUT + b"Transfer-Encoding: chunked\r\n\r\n1;a\nb\r\n0\r\n\r\n",
+        PUT + b"Transfer-Encoding: chunked\r\n\r\n0\r\nTransfer-Encoding: chunked\r\n\r\n",
+        PUT + b"Transfer-Encoding: chunked\r\n\r\n0\r\ncontent-length: 5\r\n\r\n",
         PUT + b"Content-Length: -1\r\n\r\n",
         PUT + b"A: b\r\n Content-Length: 1\r\n\r\n",
         PUT + b"A: b\nContent-Length: 1\r\n\r\n",
         get("/value", "Host: other"),
         b"\x16\x03\x01",
     ],
-    ids=range(10),
+    ids=range(12),
 )
 @on_loop
 async def test_ambiguous_framing_ends_the_connection(data: bytes) -> None:
