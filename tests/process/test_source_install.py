@@ -32,10 +32,10 @@ signal.signal(signal.SIGHUP, signal.SIG_IGN)  # under a shell, the exit of pip s
 runpy.run_module("pip", run_name="__main__")
 """
 ENDLESS_COMPILER = """#!{python}
-import signal, sys
+import os, signal, sys
 if any("build/c/__native" in each for each in sys.argv):
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    open("compiling", "w").close()
+    open(f"compiling-{{os.getpid()}}", "w").close()
     signal.pause()
 if "-o" in sys.argv:
     open(sys.argv[sys.argv.index("-o") + 1], "w").close()
@@ -93,12 +93,13 @@ def test_ctrl_c_stops_the_compilation(source):
         while select.select([terminal], [], [], 0)[0]:
             screen.extend(os.read(terminal, 4096))
         assert pip.poll() is None, screen.decode()
-        return (source / "compiling").exists()
+        # Wait for all compilers: Python can lose a SIGINT that arrives while it is starting.
+        return len(list(source.glob("compiling-*"))) == os.cpu_count()
 
     try:
-        until(is_compiling, "the compiler starts", timeout_s=60)
+        until(is_compiling, "a compiler runs on each core", timeout_s=60)
         os.write(terminal, b"\x03")
-        until(lambda: not running_in_group(pip.pid), "pip, the backend and the compiler exit")
+        until(lambda: not running_in_group(pip.pid), "pip, the backend and the compilers exit")
         assert pip.wait() != 0
     finally:
         with suppress(ProcessLookupError):
