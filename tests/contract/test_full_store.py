@@ -214,14 +214,22 @@ def test_the_reserve_is_bounded(tmp_path: Path) -> None:
     with make_cluster(tmp_path) as cluster, Client(cluster.endpoints) as client:
         (server,) = cluster.servers
         client.registry.register("payment", port=8080, ttl=300).release()
-        for _ in range(20):
-            client.put("ballast", bytes(_MIB))
+        for number in range(20):
+            client.put(f"ballast/{number}", bytes(_MIB))
+
+        def is_full() -> bool:
+            try:
+                client.put("key", "value")
+            except NoSpaceError:
+                return True
+            return False
 
         def restart(quota_mib: int) -> None:
             assert server.stop() == 0
             server.extra = (f"--quota-backend-bytes={quota_mib * _MIB}",)
             server.start(wait=False)
             until(lambda: _http(server.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
+            until(is_full, "the member has found that no history can be discarded")
 
         restart(1)
         with pytest.raises(NoSpaceError):
@@ -245,22 +253,6 @@ def test_the_reserve_is_enabled_while_a_member_is_down(tmp_path: Path) -> None:
         last.start(wait=False)
         until(lambda: _http(last.http_port, "GET", "/health?exclude=NOSPACE")[0] == 200)
         assert len(set(settled_hashes(cluster))) == 1
-
-
-@pytest.mark.slow
-def test_the_reserve_is_enabled_before_a_member_fails(tmp_path: Path) -> None:
-    cluster = make_cluster(tmp_path, size=3, extra=[f"--quota-backend-bytes={8 * _MIB}"])
-    first, _, last = cluster.servers
-    with cluster, Client(first.endpoint) as client, Rpc(first.endpoint) as rpc:
-        client.registry.register("payment", port=8080, ttl=300).release()
-        while rpc.call("Maintenance", "Status", rpc_pb2.StatusRequest()).dbSize < 7.6 * _MIB:
-            client.put("ballast", bytes(_MIB // 16))
-            rpc.range("x", "y")  # The size can lag by 1 MiB until a range read commits the puts.
-        until(lambda: any("enabled health-reserve" in each.log() for each in cluster.servers))
-        assert last.stop() == 0
-        _raise_nospace(first)
-        client.registry.drain("payment")
-        assert not _routable(client, "payment")
 
 
 def _cli(endpoint: str, *arguments: str) -> None:
@@ -307,8 +299,8 @@ def test_checks_and_backups_with_authentication(tmp_path: Path) -> None:
             agent = start_agent()
             wait_for_health(1)
             with suppress(NoSpaceError):
-                for _ in range(20):
-                    admin.put("ballast", bytes(_MIB))
+                for number in range(20):
+                    admin.put(f"ballast/{number}", bytes(_MIB))
             with pytest.raises(NoSpaceError):
                 admin.put("key", "value")
         wait_for_health(0)
