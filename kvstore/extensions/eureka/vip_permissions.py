@@ -19,6 +19,7 @@ from kvstore.store.statemachine.namespaces import end_of
 
 if TYPE_CHECKING:
     from kvstore.api.registry import RegistryApi
+    from kvstore.store.statemachine.auth.permissions import KeyRanges
     from kvstore.store.statemachine.auth.state import AuthState
 
 _LOG = logging.getLogger(__name__)
@@ -43,6 +44,7 @@ class VipPermissions:
             if each.key.startswith(_PREFIX)
         }
         """The services that a permission names. They are protected even without instances."""
+        self._writers: dict[ServiceName, list[tuple[str, KeyRanges]]] = {}
         self._logged: set[tuple[str, str]] = set()
 
     def permitted(self, instance: Instance) -> Instance:
@@ -57,14 +59,23 @@ class VipPermissions:
         if service not in self._registry.services and claimed.encode() not in self._granted:
             return False
         key, prefix = instance_key(instance.name), service_prefix(service)
-        for user in self.auth.users:
-            permissions = self.auth.permissions(Principal(AuthMethod.CERTIFICATE, user))
-            if permissions is None or not permissions.writable.covers(key, b""):
-                continue
-            if not permissions.writable.covers(prefix, end_of(prefix)):
+        for user, writable in self._writers_of(instance.name.of):
+            if writable.covers(key, b"") and not writable.covers(prefix, end_of(prefix)):
                 self._log_once(instance.service, claimed, user, prefix)
                 return True
         return False
+
+    def _writers_of(self, service: ServiceName) -> list[tuple[str, KeyRanges]]:
+        """Returns the restricted users that may write some instance of a service."""
+        if service not in self._writers:
+            prefix = service_prefix(service)
+            self._writers[service] = [
+                (user, permissions.writable)
+                for user in self.auth.users
+                if (permissions := self.auth.permissions(Principal(AuthMethod.CERTIFICATE, user)))
+                and permissions.writable.overlaps(prefix, end_of(prefix))
+            ]
+        return self._writers[service]
 
     def _log_once(self, service: str, claimed: str, user: str, prefix: bytes) -> None:
         if (service, claimed) not in self._logged:
