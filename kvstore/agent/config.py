@@ -120,6 +120,8 @@ class GatewayConfig:
     """The cluster's DNS zone, as in `payment.lb.kv.local`."""
     published: tuple[str, ...] | None = ()
     """The services that have a built-in host name, such as `shop/payment`. None means all."""
+    trusted_namespaces: tuple[str, ...] | None = None
+    """The other namespaces whose backends may be on the gateway's host. None means all."""
     tcp_ports: range = range(0)
     """Ports for non-HTTP services, one per service. If empty, they are not exposed."""
     envoy: str = ""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from envoy.config.cluster.v3.cluster_pb2 import Cluster
+from envoy.config.core.v3.base_pb2 import TransportSocket
 from envoy.config.core.v3.protocol_pb2 import Http2ProtocolOptions
 from envoy.config.endpoint.v3.endpoint_components_pb2 import LbEndpoint, LocalityLbEndpoints
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
@@ -20,6 +21,7 @@ from kvstore.extensions.mesh.credentials import Credential
 from kvstore.extensions.mesh.envoy.backends import Backend, Port, is_from_other_namespace
 from kvstore.extensions.mesh.envoy.endpoints import IN_MESH
 from kvstore.extensions.mesh.envoy.filters import DNS_CACHE
+from kvstore.extensions.mesh.envoy.gateway.untrusted import LOCAL_MARK, is_untrusted
 from kvstore.extensions.mesh.envoy.limits import CONNECT_TIMEOUT_MS
 from kvstore.extensions.mesh.envoy.messages import ADS, duration, packed, socket_address, struct
 from kvstore.extensions.mesh.envoy.names import PASSTHROUGH, ClusterName, stat_name
@@ -54,6 +56,7 @@ DNS_REFRESH_MS: Final = 5_000
 
 _CUSTOM_TLS_MODES: Final = (ClientTlsMode.SIMPLE, ClientTlsMode.MUTUAL)
 _MUTUAL_TLS_MATCH: Final = struct(IN_MESH)
+_LOCAL_MATCH: Final = struct(LOCAL_MARK)
 _ANY: Final = struct({})
 _RESOLVER: Final = packed(
     CaresDnsResolverConfig(query_timeout_seconds={"value": 1}, query_tries={"value": 2})
@@ -91,6 +94,15 @@ def outbound_cluster(
         # Without the certificate, leave the cluster empty rather than fall back to plaintext.
         cluster.type = Cluster.STATIC
         return cluster
+    if is_untrusted(context, backend):
+        if backend.lookup is Resolution.DYNAMIC_DNS:
+            cluster.type = Cluster.STATIC  # the request would choose the host name
+            return cluster
+        if context.client.identity:
+            mutual = _mutual_tls(context, cluster_name, backend)
+            cluster.transport_socket_matches.add(
+                name="local", match=_LOCAL_MATCH, transport_socket=mutual
+            )
     _find(cluster, cluster_name, backend.lookup, looked_up)
     if pool.tcp.tcp_keepalive:
         cluster.upstream_connection_options.CopyFrom(connection_options(pool.tcp.tcp_keepalive))
@@ -198,9 +210,7 @@ def _encrypt(
     if tls and tls.mode is ClientTlsMode.DISABLE:
         return
     accounts = backend.identities(*context.push.policies.domains)
-    sni = f"outbound_.{cluster_name.port}_.{cluster_name.subset}_.{cluster_name.host}"
-    accepted = accounts or _default_identities(context, backend)
-    mutual = upstream_mutual_tls(context.client.identity, accepted, sni)
+    mutual = _mutual_tls(context, cluster_name, backend)
     if tls:
         cluster.transport_socket.CopyFrom(mutual)
     elif accounts and context.client.identity and not (backend.entry and backend.entry.is_external):
@@ -210,6 +220,16 @@ def _encrypt(
             name="mutual-tls", match=_MUTUAL_TLS_MATCH, transport_socket=mutual
         )
         cluster.transport_socket_matches.add(name="plain", match=_ANY, transport_socket=_PLAINTEXT)
+
+
+def _mutual_tls(
+    context: TranslationContext, cluster_name: ClusterName, backend: Backend
+) -> TransportSocket:
+    """Returns the transport that accepts the identities of the backend's endpoints."""
+    accounts = backend.identities(*context.push.policies.domains)
+    sni = f"outbound_.{cluster_name.port}_.{cluster_name.subset}_.{cluster_name.host}"
+    accepted = accounts or _default_identities(context, backend)
+    return upstream_mutual_tls(context.client.identity, accepted, sni)
 
 
 def _default_identities(context: TranslationContext, backend: Backend) -> list[str]:

@@ -36,6 +36,11 @@ from kvstore.extensions.mesh.envoy.gateway.transport import (
     is_uncertified_gateway,
     without_sidecars,
 )
+from kvstore.extensions.mesh.envoy.gateway.untrusted import (
+    LOCAL_MARK,
+    is_untrusted,
+    without_local_plaintext,
+)
 from kvstore.extensions.mesh.envoy.limits import ENDPOINT_CACHE_SIZE, UNLIMITED
 from kvstore.extensions.mesh.envoy.messages import embedded, number, struct
 from kvstore.extensions.mesh.envoy.names import ClusterName
@@ -44,6 +49,7 @@ from kvstore.extensions.mesh.envoy.push_context import (
     TranslationContext,
     accepts_mutual_tls,
 )
+from kvstore.extensions.mesh.policy.gateway_trust import may_be_local
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.precedence import mutual_tls_of
 from kvstore.extensions.mesh.policy.workloads import labels_of
@@ -62,9 +68,12 @@ from kvstore.model.routability import standby_rule
 IN_MESH: Final = {"tlsMode": "istio"}
 """The metadata of endpoints with an identity, unless a PeerAuthentication disables mutual TLS for
 them. Clusters select the transport socket by it."""
-_MARK: Final[bytes] = LbEndpoint(
-    metadata=Metadata(filter_metadata={"envoy.transport_socket_match": struct(IN_MESH)})
-).SerializeToString(deterministic=True)
+_IN_MESH_BYTES, _LOCAL_BYTES = (
+    LbEndpoint(
+        metadata=Metadata(filter_metadata={"envoy.transport_socket_match": struct(each)})
+    ).SerializeToString(deterministic=True)
+    for each in (IN_MESH, LOCAL_MARK)
+)
 _MESH_HOSTNAME: Final = "mtls"
 """The host name of endpoints with that metadata. Envoy drains an endpoint's pooled connections when
 its host name changes. After a change of metadata alone, it would keep using the old transport."""
@@ -96,6 +105,8 @@ def assignment_of(
         found = reachable(context, found, cluster_name.subset)
     elif is_uncertified_gateway(context.client):
         found = without_sidecars(context, found, cluster_name.subset)
+    if is_untrusted(context, found):
+        found = without_local_plaintext(context, found)
     policy = context.policy(found.host, cluster_name.subset, found.port.number)
     groups = _Groups(context.client, policy.locality_settings)
     if found.instances:
@@ -111,6 +122,7 @@ def _add_instances(
     """Adds registered instances."""
     policies = context.push.policies
     may_disable_tls = context.may_disable_mutual_tls(found.namespace)
+    marks_local = is_untrusted(context, found)
     chosen = found.instances
     if labels:
         chosen = [each for each in chosen if matches_labels(labels, labels_of(each))]
@@ -138,6 +150,7 @@ def _add_instances(
                     EDS_HEALTH[each.status],
                     each.weight,
                     in_mesh,
+                    marks_local and may_be_local(each.address),
                     promote_degraded,
                 )
             )
@@ -200,6 +213,7 @@ def _add_endpoints(
         if matches_labels(labels, labels_of(each))
     }
     takes_files = context.client.dialect is not Dialect.GRPC and found.lookup is Resolution.STATIC
+    marks_local = is_untrusted(context, found)
     for each, port in found.endpoints:
         address = canonical_address(each.address), port
         is_file = each.address.startswith(SOCKET_FILE)
@@ -215,7 +229,10 @@ def _add_endpoints(
         in_mesh = each.has_identity
         if in_mesh and context.may_disable_mutual_tls(found.namespace):
             in_mesh = _takes_tls(context.push.policies, found.namespace, each.labels, port)
-        group.parts.append(encoded(each.address, port, _HEALTHY, each.weight or 1, in_mesh))
+        is_local = marks_local and may_be_local(each.address)
+        group.parts.append(
+            encoded(each.address, port, _HEALTHY, each.weight or 1, in_mesh, is_local)
+        )
 
 
 class _Group:
@@ -292,7 +309,13 @@ def canonical_address(address: str) -> str:
 
 @lru_cache(maxsize=ENDPOINT_CACHE_SIZE)
 def encoded(
-    address: str, port: int, health: int, weight: int, in_mesh: bool, promote_degraded: bool = False
+    address: str,
+    port: int,
+    health: int,
+    weight: int,
+    in_mesh: bool,
+    is_local: bool,
+    promote_degraded: bool = False,
 ) -> bytes:
     """Serializes an endpoint as an entry of its locality's list.
 
@@ -316,9 +339,8 @@ def encoded(
         load_balancing_weight={"value": weight or 1},
         endpoint={"address": at, "hostname": _MESH_HOSTNAME if in_mesh else ""},
     ).SerializeToString(deterministic=True)
-    return embedded(
-        LocalityLbEndpoints.LB_ENDPOINTS_FIELD_NUMBER, body + _MARK if in_mesh else body
-    )
+    mark = _LOCAL_BYTES if is_local else _IN_MESH_BYTES if in_mesh else b""
+    return embedded(LocalityLbEndpoints.LB_ENDPOINTS_FIELD_NUMBER, body + mark)
 
 
 _TOPOLOGY: Final = {

@@ -49,6 +49,7 @@ from kvstore.extensions.mesh.envoy.resources import BuildResult, Reference, Reso
 from kvstore.extensions.mesh.envoy.routes import RouteBuilder
 from kvstore.extensions.mesh.envoy.tokens import KEYS, KeyServer
 from kvstore.extensions.mesh.names import DOMAIN, Host
+from kvstore.extensions.mesh.policy.gateway_trust import TRUSTED_KEY
 from kvstore.extensions.mesh.policy.policies import Policies
 from kvstore.extensions.mesh.policy.precedence import entry_at
 from kvstore.extensions.mesh.proxyless.dns_clusters import InstanceClusterName
@@ -190,11 +191,12 @@ class Translation:
         resolves identically in every namespace."""
         # Copy only once: thousands of clients reconnect together when a member fails.
         reduced: dict[str, Any] = dict(_IRRELEVANT)
+        trust = tuple(each for each in client.labels if each[0] == TRUSTED_KEY)
         if not self._traits.labels:
-            reduced["labels"] = ()
+            reduced["labels"] = trust
         if not self._traits.names:
             reduced |= {"service": "", "id": ""}
-        if is_full:
+        if is_full and not trust:
             reduced["namespace"] = DEFAULT_NAMESPACE
         if kind is not ResourceType.CLUSTER:
             reduced["key_directory"] = None

@@ -22,6 +22,7 @@ from kvstore.extensions.mesh.envoy.egress import blocking_policy
 from kvstore.extensions.mesh.envoy.gateway.certificate_users import certificate_users
 from kvstore.extensions.mesh.envoy.gateway.host_routes import RouteEntry
 from kvstore.extensions.mesh.envoy.gateway.transport import REMEDY, without_sidecars
+from kvstore.extensions.mesh.envoy.gateway.untrusted import is_untrusted, without_local_plaintext
 from kvstore.extensions.mesh.envoy.node_metadata import Dialect, XdsClient
 from kvstore.extensions.mesh.envoy.push_context import (
     PushContext,
@@ -145,6 +146,7 @@ def explain(
         *tokens(context, backend, sidecars),
         *at_gateways(context, host, routing.resource),
         *_uncertified_gateways(push, backend),
+        *_distrusting_gateways(push, backend),
         *_withheld_certificates(push, host),
         *(finding_of(each, names_instances=len(verdicts) > 1) for each in verdicts),
     )
@@ -310,6 +312,25 @@ def _uncertified_gateways(push: PushContext, backend: Backend) -> Iterator[Expla
         yield ExplainFinding("gateways", False, text)
 
 
+def _distrusting_gateways(push: PushContext, backend: Backend) -> Iterator[ExplainFinding]:
+    """Reports the gateways that leave out the backend's endpoints that may be local."""
+    affected = []
+    for gateway in gateways_of(push):
+        context = _gateway_context(push, gateway)
+        if is_untrusted(context, backend):
+            reachable = without_local_plaintext(context, backend)
+            if _size(reachable) < _size(backend):
+                affected.append(gateway.id)
+    if affected:
+        text = (
+            "cannot call instances that have a host name or a local address without mutual TLS; "
+            "register their IP address on the network, give them a sidecar, or start the gateway "
+            "with --trust-namespace"
+        )
+        named = f"{format_list(affected)} {text} {backend.namespace}"
+        yield ExplainFinding("gateways", False, named, redacted=f"a gateway {text}")
+
+
 def _withheld_certificates(push: PushContext, host: Host) -> Iterator[ExplainFinding]:
     """Reports the namespaces whose routes at a gateway may not use the host's client
     certificate."""
@@ -350,7 +371,14 @@ def _size(backend: Backend) -> int:
 
 def _gateway_context(push: PushContext, gateway: RunningGateway) -> TranslationContext:
     labels = tuple(gateway.labels.items())
-    client = XdsClient(gateway.namespace, GATEWAY_SERVICE, labels=labels, dialect=Dialect.GATEWAY)
+    identity = "its own" if TLS_MODE in labels else ""
+    client = XdsClient(
+        gateway.namespace,
+        GATEWAY_SERVICE,
+        labels=labels,
+        dialect=Dialect.GATEWAY,
+        identity=identity,
+    )
     return TranslationContext(push, client)
 
 

@@ -17,6 +17,8 @@ class ExplainFinding(NamedTuple):
     passes: bool
     """False if it makes some or all requests fail."""
     text: str
+    redacted: str = ""
+    """The text for a user who may not read its cause. If empty, a generic one is used."""
 
 
 def by_instance(topic: str, found: Iterable[tuple[str, bool, str]]) -> list[ExplainFinding]:

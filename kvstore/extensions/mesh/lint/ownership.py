@@ -10,8 +10,13 @@ from kvstore.extensions.mesh.lint.gateway import running_gateways, serving
 from kvstore.extensions.mesh.lint.host_index import HostDirectory
 from kvstore.extensions.mesh.lint.warning import LintWarning
 from kvstore.extensions.mesh.names import MESH, ROOT_NAMESPACE, Host
-from kvstore.extensions.mesh.policy.policies import Policies
-from kvstore.extensions.mesh.policy.precedence import claims_addresses, forbidden_service
+from kvstore.extensions.mesh.policy.gateway_trust import TRUSTED_KEY
+from kvstore.extensions.mesh.policy.policies import Caller, Policies
+from kvstore.extensions.mesh.policy.precedence import (
+    claims_addresses,
+    forbidden_service,
+    is_forbidden_host,
+)
 from kvstore.extensions.mesh.resources.common_types import is_visible
 from kvstore.extensions.mesh.resources.model import AnyResource, MeshResource, of_kind
 from kvstore.extensions.mesh.resources.registry_entries import ServiceEntry
@@ -23,6 +28,7 @@ _OTHERS: Final = "the other callers' namespaces"
 _FORBIDDEN: Final = (
     "gateways send no traffic to another namespace's service without a ReferenceGrant there"
 )
+_DECLARED: Final = f"a ServiceEntry in the gateway's namespace or in {ROOT_NAMESPACE}"
 
 
 def check_ownership(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
@@ -78,24 +84,30 @@ def _check_exposed(policies: Policies, directory: HostDirectory) -> Iterator[Lin
     """Warns about gateway routes to services that their namespace may not expose."""
     running = running_gateways(directory)
     for gateway in policies.gateways:
-        namespaces = {it.namespace for it in serving(gateway, running)} or {gateway.name.namespace}
+        processes = serving(gateway, running) or [Caller(gateway.name.namespace, {})]
+        distinct = {(it.namespace, it.labels.get(TRUSTED_KEY, "")): it for it in processes}
         for resource in policies.routes_by_gateway.get(gateway.name, ()):
-            for namespace in sorted(namespaces):
-                if is_visible(resource.spec.export_to, namespace):
-                    yield from _forbidden_routes(resource, namespace, policies)
+            for _, process in sorted(distinct.items()):
+                if is_visible(resource.spec.export_to, process.namespace):
+                    yield from _forbidden_routes(resource, process, policies)
 
 
 def _forbidden_routes(
-    resource: MeshResource[VirtualService], namespace: str, policies: Policies
+    resource: MeshResource[VirtualService], gateway: Caller, policies: Policies
 ) -> Iterator[LintWarning]:
     spec, own = resource.spec, (resource.name.namespace,)
     hosts = [(it.authors or own, each.host) for it in spec.http for each in it.destinations]
     hosts += ((own, each.destination.host) for it in (*spec.tls, *spec.tcp) for each in it.route)
     for authors, host in hosts:
-        service = forbidden_service(policies, resource.kind, authors, host, namespace)
-        if service is None or host == CLOSED.host:
+        if host == CLOSED.host:
             continue
-        text = f"gateways send no traffic to {host} without a ReferenceGrant in {service.namespace}"
+        if service := forbidden_service(policies, resource.kind, authors, host, gateway.namespace):
+            remedy, redacted = f"a ReferenceGrant in {service.namespace}", _FORBIDDEN
+        elif is_forbidden_host(policies, resource.kind, authors, host, gateway):
+            remedy, redacted = _DECLARED, f"gateways send no traffic to {host} without {_DECLARED}"
+        else:
+            continue
+        text = f"gateways send no traffic to {host} without {remedy}"
         for each in resource.parts or (resource,):
             if each.name.namespace in authors:
-                yield LintWarning(each, "", text, redacted=_FORBIDDEN)
+                yield LintWarning(each, "", text, redacted=redacted)

@@ -39,6 +39,7 @@ from kvstore.extensions.mesh.names import (
     parse_host,
 )
 from kvstore.extensions.mesh.policy.gateway_selection import GatewayProcess, serves_listeners
+from kvstore.extensions.mesh.policy.gateway_trust import may_be_local, trusts
 from kvstore.extensions.mesh.policy.merging import merge_rules
 from kvstore.extensions.mesh.policy.ownership import Origin
 from kvstore.extensions.mesh.policy.policies import Caller, Choice, Hidden, Policies, SelectorIndex
@@ -484,7 +485,7 @@ def bound_to(
         if is_visible(each.spec.export_to, caller.namespace) and hosts_of(server, each):
             routes = routes_for(each.spec, caller, server.port)
             if any(routes):
-                yield each, _without_forbidden(policies, each, routes, caller.namespace)
+                yield each, _without_forbidden(policies, each, routes, caller)
 
 
 def forbidden_service(
@@ -505,15 +506,39 @@ def forbidden_service(
     return service
 
 
+def is_forbidden_host(
+    policies: Policies, kind: Kind, authors: Sequence[str], host: Host, gateway: Caller
+) -> bool:
+    """Returns whether a route's destination is an external host that no ServiceEntry declares to a
+    gateway, and that may be local, while the gateway does not trust one of the route's
+    namespaces."""
+    namespace = gateway.namespace
+    if host.service or all(
+        trusts(gateway.labels, each) or policies.ownership.acts_for(kind, each, namespace)
+        for each in authors
+    ):
+        return False
+    try:
+        host = resolve_host(policies, host.name, namespace)
+    except ValidationError:
+        return False  # the name leads nowhere
+    is_declared = host.service or service_entry_of(policies, host, gateway).resource
+    return not is_declared and may_be_local(host.name)
+
+
 def _without_forbidden(
-    policies: Policies, resource: MeshResource[VirtualService], routes: Routes, namespace: str
+    policies: Policies, resource: MeshResource[VirtualService], routes: Routes, gateway: Caller
 ) -> Routes:
-    """Makes the traffic to forbidden services fail, as the Gateway API does. Omitting the routes
-    would pass their requests on to later ones."""
+    """Makes the traffic to forbidden destinations fail, as the Gateway API does. Omitting the
+    routes would pass their requests on to later ones."""
 
     def is_allowed(destination: Destination, authors: Sequence[str] = ()) -> bool:
         authors = authors or (resource.name.namespace,)
-        return not forbidden_service(policies, resource.kind, authors, destination.host, namespace)
+        kind, host = resource.kind, destination.host
+        return not (
+            forbidden_service(policies, kind, authors, host, gateway.namespace)
+            or is_forbidden_host(policies, kind, authors, host, gateway)
+        )
 
     def http(route: HttpRoute) -> HttpRoute:
         if all(is_allowed(each, route.authors) for each in route.destinations):

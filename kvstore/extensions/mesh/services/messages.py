@@ -142,7 +142,9 @@ def explanation(
         if caller
         else f"a workload in {result.namespace}",
         passes=all(each.passes for each in findings),
-        findings=[pb.Finding(**each._asdict()) for each in findings],
+        findings=[
+            pb.Finding(topic=each.topic, passes=each.passes, text=each.text) for each in findings
+        ],
         ways=map(_route, result.route_summaries),
         documents=map(_resource_name, result.resources),
         hidden=[

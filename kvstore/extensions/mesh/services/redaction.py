@@ -102,7 +102,7 @@ def _findings(
             yield each
         else:
             effect = "decided by" if each.passes else "requests fail because of"
-            yield each._replace(text=f"{effect} {_UNREADABLE}")
+            yield each._replace(text=each.redacted or f"{effect} {_UNREADABLE}")
     if actual.route_summaries != known.route_summaries:
         yield ExplainFinding(
             "permissions", True, f"the routes are not shown, because they depend on {_UNREADABLE}"

@@ -43,6 +43,7 @@ from kvstore.extensions.mesh.gateway_reports import (
     is_socket_error,
     port_key,
 )
+from kvstore.extensions.mesh.policy.gateway_trust import trust_labels
 from kvstore.model.checks.thresholds import CheckStatus
 from kvstore.model.fields import ServiceName
 from kvstore.model.limits import METADATA_BYTES_MAX
@@ -73,7 +74,10 @@ class Gateway:
         """`config` must have an ID and an address. Raises StartError."""
         assert config.edge is not None
         self._gateway_config = config.edge
-        self.application = replace(config, metadata={**labels_of(config.edge), **config.metadata})
+        labels = {**labels_of(config.edge), **config.metadata}
+        if (trusted := config.edge.trusted_namespaces) is not None:
+            labels |= trust_labels(config.namespace, trusted)
+        self.application = replace(config, metadata=labels)
         self.registered = self.application
         """The registration to publish, final once the gateway is open."""
         self.application_ip: Final = config.address

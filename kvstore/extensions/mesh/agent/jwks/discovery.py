@@ -3,6 +3,10 @@
 Discovery takes two requests: one for the issuer's metadata and one for its `jwks_uri`. Neither
 follows redirects or uses a proxy. Each host name is resolved once, and connections go only to the
 addresses that passed the address policy.
+
+An issuer's metadata may not point to a more internal scope than the issuer's own. An issuer on the
+internet therefore cannot make the agent contact the private network or the local host. Cloud
+metadata addresses, which expose a host's credentials, are always forbidden.
 """
 
 from __future__ import annotations
@@ -12,8 +16,6 @@ import contextlib
 import json
 import os
 from collections.abc import AsyncIterator, Mapping, Sequence
-from enum import IntEnum
-from ipaddress import ip_address, ip_network
 from typing import Any, Final
 
 import aiohttp
@@ -22,9 +24,10 @@ from yarl import URL
 from kvstore.base.network.aiohttp_resolver import tcp_connector
 from kvstore.base.network.tls_contexts import web_context
 from kvstore.base.parsing.strict_yaml import parse_json
+from kvstore.extensions.mesh.address_scopes import AddressScope, ForbiddenAddressError, scope_of
 from kvstore.extensions.mesh.issuers import configuration_url
 from kvstore.extensions.mesh.key_sets import encode_key_set, is_usable_key
-from kvstore.model.checks.target_policy import TargetError, TargetPolicy, destinations
+from kvstore.model.checks.target_policy import TargetError, TargetPolicy
 
 RESPONSE_BYTES_MAX: Final = 256 * 1024
 """Maximum size of an issuer's metadata or key set."""
@@ -183,56 +186,3 @@ async def _fetch(url: URL, addresses: Sequence[str]) -> bytes:
             if len(body) > RESPONSE_BYTES_MAX:
                 raise KeyFetchError(f"{url!s:.100} is larger than {RESPONSE_BYTES_MAX} bytes")
     return bytes(body)
-
-
-# ---- address policy -----------------------------------------------------------------------------
-# Classifies IP addresses by scope, to prevent server-side request forgery in key discovery.
-#
-# An issuer's metadata can point to any address, but may not point to a more internal scope than the
-# issuer's own. An issuer on the internet therefore cannot make the agent contact the private
-# network or the local host. Cloud metadata addresses, which expose a host's credentials, are always
-# forbidden.
-
-
-class AddressScope(IntEnum):
-    """The scope of an address, from most public to most internal."""
-
-    INTERNET = 0
-    PRIVATE_NETWORK = 1
-    THIS_HOST = 2
-
-    @property
-    def description(self) -> str:
-        """The scope as a phrase for error messages."""
-        return ("on the internet", "in a private network", "on this host")[self]
-
-
-class ForbiddenAddressError(Exception):
-    """The address must never be contacted. The message gives the reason."""
-
-
-_CLOUD_METADATA: Final = tuple(
-    map(
-        ip_network,
-        # Other providers use link-local addresses, which are rejected separately.
-        ("100.100.100.200/32", "168.63.129.16/32", "fd00:ec2::/32"),
-    )
-)
-"""Metadata service addresses of Alibaba Cloud, Azure and AWS."""
-
-
-def scope_of(address: str) -> AddressScope:
-    """Returns the scope of an IP address. Raises ForbiddenAddressError."""
-    scope = AddressScope.INTERNET
-    for each in destinations(ip_address(address.partition("%")[0])):
-        if each.is_link_local or each.is_multicast or each.is_unspecified:
-            raise ForbiddenAddressError(
-                f"{address} is a link-local, multicast or unspecified address"
-            )
-        if any(each in network for network in _CLOUD_METADATA):
-            raise ForbiddenAddressError(f"{address} is a cloud metadata address")
-        if each.is_loopback:
-            return AddressScope.THIS_HOST
-        if not each.is_global:
-            scope = AddressScope.PRIVATE_NETWORK
-    return scope

@@ -95,6 +95,15 @@ _TCP_PORTS = "20000-20999"
     help="Do not require API keys. Implies --publish-all unless --publish is set.",
 )
 @click.option(
+    "--trust-namespace",
+    "trusted_namespaces",
+    multiple=True,
+    metavar="NAMESPACE",
+    help="Let another namespace use loopback addresses and host names without mutual TLS, and so "
+    "reach every port on this host (repeatable). Use '*' for all.  [default: none, or all if the "
+    "gateway has no user, token or client certificate]",
+)
+@click.option(
     "--failure-mode",
     type=click.Choice(("deny", "allow")),
     default="deny",
@@ -260,6 +269,7 @@ def _config(options: dict[str, Any], session: Session) -> ServiceConfig:
         allows_without_cluster=options["failure_mode"] == "allow",
         dns_zone=options["dns_zone"].strip().strip(".").lower(),
         published=_published(options),
+        trusted_namespaces=_trusted_namespaces(options["trusted_namespaces"], session),
         tcp_ports=parse_flag("--tcp-ports", parse_range, tcp_ports),
         envoy=options["envoy"],
         trace_to=options["trace_to"],
@@ -298,6 +308,14 @@ def _published(options: dict[str, Any]) -> tuple[str, ...] | None:
         parts = (namespace if dot else options["namespace"], service)
         services.append("/".join(parse_flag("--publish", check_label, part) for part in parts))
     return tuple(services)
+
+
+def _trusted_namespaces(names: tuple[str, ...], session: Session) -> tuple[str, ...] | None:
+    """Returns the other namespaces that the gateway trusts, or None for all."""
+    # Without authentication, every client can register instances in the gateway's own namespace.
+    if "*" in names or not (names or session.has_credentials or session.tls["cert"]):
+        return None
+    return tuple(parse_flag("--trust-namespace", check_label, each) for each in names)
 
 
 def _labels(options: dict[str, Any]) -> dict[str, str]:

@@ -13,16 +13,14 @@ from typing import Any
 
 import pytest
 
+from kvstore.extensions.mesh.address_scopes import AddressScope, ForbiddenAddressError, scope_of
 from kvstore.extensions.mesh.agent.jwks import discovery
 from kvstore.extensions.mesh.agent.jwks.cache import JwksCache
 from kvstore.extensions.mesh.agent.jwks.discovery import (
-    AddressScope,
-    ForbiddenAddressError,
     KeyFetchError,
     NoKeysError,
     fetch_key_set,
     find_keys,
-    scope_of,
 )
 from kvstore.extensions.mesh.agent.jwks.server import REQUEST_LINE_BYTES_MAX
 from kvstore.extensions.mesh.issuers import KeyRequest, configuration_url, parse_key_status

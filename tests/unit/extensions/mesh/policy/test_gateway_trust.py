@@ -1,0 +1,126 @@
+"""Tests which backends a gateway calls for the namespace `shop`, which it may not trust."""
+
+from __future__ import annotations
+
+import pytest
+
+pytest.importorskip("envoy.config", reason="xds-protos is not installed")
+
+from envoy.config.cluster.v3.cluster_pb2 import Cluster
+
+from kvstore.extensions.mesh.envoy.node_metadata import client_of_node
+from kvstore.extensions.mesh.envoy.resources import ResourceType
+from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.names import Host
+from kvstore.extensions.mesh.policy.gateway_trust import may_be_local, trust_labels
+from kvstore.extensions.mesh.policy.policies import Caller, Policies
+from kvstore.extensions.mesh.policy.precedence import is_forbidden_host
+from kvstore.extensions.mesh.resources.common_types import TLS_MODE
+from kvstore.extensions.mesh.resources.model import Kind
+from kvstore.model.instances import Instance
+from tests.support.mesh.gateways import gateway_metadata
+from tests.support.mesh.samples import services
+from tests.unit.extensions.mesh.builders import document
+
+WEB = "web.shop.svc.cluster.local"
+PORTS = "ports: [{number: 80, name: http}]"
+
+
+def built(kind, instances=(), resources=(), *, host=WEB, own="edge", others=(), identity="/id"):
+    """Returns a resource of a gateway in the namespace `own` that also trusts `others`."""
+    translation = Translation(Policies(resources), services(*instances))
+    fields = {"metadata": trust_labels(own, others), "identity": identity}
+    node = {"kvstore": gateway_metadata("0.0.0.0:80") | fields}
+    name = f"outbound|80||{host}"
+    client = translation.sharing(kind, name, client_of_node(f"{own}/gateway/1", node))
+    return translation.build(kind, name, client).resource.body
+
+
+def instance(address, **metadata):
+    return Instance("shop", "web", address, address, {"http": 80}, metadata=metadata)
+
+
+@pytest.mark.parametrize(
+    "host",
+    [
+        *("127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1", "0.0.0.0", "::", "::1%lo"),
+        *("169.254.169.254", "fe80::1", "fd00:ec2::254", "127.1", "localhost", "example.com"),
+    ],
+)
+def test_hosts_that_may_be_local(host):
+    assert may_be_local(host)
+
+
+@pytest.mark.parametrize("host", ["10.0.0.1", "192.0.2.1", "2001:db8::1", "::ffff:10.0.0.1"])
+def test_hosts_on_the_network(host):
+    assert not may_be_local(host)
+
+
+@pytest.mark.parametrize(
+    ("gateway", "is_called"),
+    [
+        ({}, False),
+        ({"others": ["pay"]}, False),
+        ({"others": ["shop"]}, True),
+        ({"own": "shop"}, True),
+    ],
+)
+def test_local_instances_need_trust(gateway, is_called):
+    instances = [instance("127.0.0.1"), instance("10.0.0.1")]
+    endpoints = built(ResourceType.ENDPOINTS, instances, **gateway)
+    assert b"10.0.0.1" in endpoints
+    assert (b"127.0.0.1" in endpoints) is is_called
+
+
+@pytest.mark.parametrize(
+    ("kind", "spec"),
+    [
+        ("we", "address: 127.0.0.1\nlabels: {app: web}"),
+        ("se", f"hosts: [{WEB}]\n{PORTS}\nresolution: STATIC\nendpoints: [{{address: 127.0.0.1}}]"),
+    ],
+)
+def test_configured_endpoints_need_trust(kind, spec):
+    resources = [document(kind, spec)]
+    assert b"127.0.0.1" not in built(ResourceType.ENDPOINTS, (), resources)
+    assert b"127.0.0.1" in built(ResourceType.ENDPOINTS, (), resources, others=["shop"])
+
+
+def test_a_request_cannot_choose_the_host_name():
+    host = "*.shop.svc.cluster.local"
+    resources = [document("se", f"hosts: ['{host}']\n{PORTS}\nresolution: DYNAMIC_DNS")]
+    for others, is_dynamic in (((), False), (("shop",), True)):
+        cluster = built(ResourceType.CLUSTER, (), resources, host=host, others=others)
+        assert (b"dynamic_forward_proxy" in cluster) is is_dynamic
+
+
+@pytest.mark.parametrize("mode", ["DISABLE", "SIMPLE", "ISTIO_MUTUAL"])
+def test_local_sidecars_get_mutual_tls_under_every_rule(mode):
+    rule = document("dr", f"host: {WEB}\ntrafficPolicy: {{tls: {{mode: {mode}}}}}")
+    instances = [instance("127.0.0.1", **dict([TLS_MODE]))]
+    cluster = Cluster.FromString(built(ResourceType.CLUSTER, instances, [rule]))
+    first = cluster.transport_socket_matches[0]
+    assert dict(first.match) == {"local": "true"}
+    assert b"spiffe://cluster.local/ns/shop/sa/web" in first.transport_socket.SerializeToString()
+    assert b"\x05local" in built(ResourceType.ENDPOINTS, instances, [rule])
+    assert b"127.0.0.1" not in built(ResourceType.ENDPOINTS, instances, [rule], identity="")
+
+
+@pytest.mark.parametrize(
+    ("author", "host", "declared_in", "is_forbidden"),
+    [
+        ("shop", "api.example.com", "", True),
+        ("shop", "api.example.com", "shop", True),
+        ("shop", "api.example.com", "edge", False),
+        ("shop", "api.example.com", "istio-system", False),
+        ("shop", "127.0.0.1", "", True),
+        ("shop", "192.0.2.1", "", False),
+        ("edge", "api.example.com", "", False),
+        ("istio-system", "api.example.com", "", False),
+    ],
+)
+def test_routes_to_external_hosts(author, host, declared_in, is_forbidden):
+    spec = f"hosts: [{host}]\n{PORTS}\nresolution: DNS"
+    policies = Policies([document("se", spec, namespace=declared_in)] if declared_in else [])
+    gateway = Caller("edge", trust_labels("edge", ()))
+    kind = Kind.VIRTUAL_SERVICE
+    assert is_forbidden_host(policies, kind, [author], Host(host), gateway) is is_forbidden
