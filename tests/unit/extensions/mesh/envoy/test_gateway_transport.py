@@ -78,7 +78,7 @@ def test_other_clients_get_all_endpoints() -> None:
 def test_explain_names_the_remedy(caller: str, topic: str) -> None:
     def failures(*resources: AnyResource) -> list[str]:
         found = explain(PushContext(Policies(resources), SERVICES), "payment", "shop", caller)
-        return [text for about, passes, text in found.findings if about == topic and not passes]
+        return [it.text for it in found.findings if it.topic == topic and not it.passes]
 
     (text,) = failures()
     assert "certificate" in text
