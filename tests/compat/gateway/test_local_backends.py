@@ -33,8 +33,10 @@ INSTANCES = {
     "loopback": {"address": "127.0.0.1"},
     "named": {"address": "localhost"},
     "posing": {"address": "127.0.0.1", "metadata": dict([TLS_MODE])},
+    "posing-named": {"address": "localhost", "metadata": dict([TLS_MODE])},
 }
-HOSTS = (*(f"{name}.blog.lb.kv.local" for name in INSTANCES), "external.example.com")
+ROUTED = ("external.example.com", "routed.blog.lb.kv.local")
+HOSTS = (*(f"{name}.blog.lb.kv.local" for name in INSTANCES), *ROUTED)
 GATEWAY = """
 apiVersion: networking.istio.io/v1
 kind: Gateway
@@ -49,11 +51,16 @@ metadata: {name: posing, namespace: blog}
 spec: {host: posing, trafficPolicy: {tls: {mode: DISABLE}}}
 ---
 apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata: {name: posing-named, namespace: blog}
+spec: {host: posing-named, trafficPolicy: {tls: {mode: DISABLE}}}
+---
+apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata: {name: external, namespace: blog}
 spec:
-  hosts: [external.example.com]
-  gateways: [edge/web]
+  hosts: [external.example.com, routed]
+  gateways: [edge/web, mesh]
   http: [{route: [{destination: {host: 127.0.0.1, port: {number: %d}}}]}]
 """
 
@@ -102,6 +109,9 @@ def shared(tmp_path_factory):
         blog = stack.enter_context(Client(endpoints, user="blog", password="blog"))
         for name, fields in INSTANCES.items():
             blog.registry.register(name, port=private.server_port, namespace="blog", **fields)
+        blog.registry.register(
+            "routed", address="127.0.0.1", port=free_ports(1)[0], namespace="blog"
+        )
         kvstore(endpoints, "root", "mesh", "apply", "-f", "-", text=GATEWAY)
         resources = TEAM_RESOURCES % private.server_port
         kvstore(endpoints, "blog", "mesh", "apply", "-f", "-", text=resources)
@@ -129,7 +139,7 @@ def shared(tmp_path_factory):
 def test_only_a_trusted_namespace_reaches_a_local_port(shared, host):
     until(lambda: status(shared.trusting_port, host) == 200, "the trusting gateway routes")
     shared.private.reset()
-    assert status(shared.default_port, host) == (500 if host.startswith("external") else 503)
+    assert status(shared.default_port, host) == (500 if host in ROUTED else 503)
     assert shared.private.requests == []
 
 

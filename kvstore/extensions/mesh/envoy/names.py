@@ -28,6 +28,7 @@ from kvstore.model.names import ValidationError
 OUTBOUND: Final = "outbound"
 INBOUND: Final = "inbound"
 GRPC: Final = "grpc|"
+UDP: Final = "udp|"
 PROXY: Final = "proxy"
 EDGE: Final = "edge"
 PASSTHROUGH: Final = "passthrough"
@@ -79,6 +80,11 @@ class ClusterName(NamedTuple):
 def by_grpc(cluster: str) -> str:
     """Returns the name of the HTTP/2-only variant of a cluster."""
     return GRPC + cluster.removeprefix(f"{OUTBOUND}|")
+
+
+def by_udp(cluster: str) -> str:
+    """Returns the name of the variant of a cluster, and of its endpoints, for datagrams."""
+    return UDP + cluster.removeprefix(f"{OUTBOUND}|")
 
 
 class ListenerName(NamedTuple):

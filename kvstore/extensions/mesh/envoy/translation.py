@@ -21,6 +21,7 @@ from kvstore.extensions.mesh.envoy.gateway.listeners import gateway_listener
 from kvstore.extensions.mesh.envoy.gateway.ports import GatewayPort, gateway_ports_of
 from kvstore.extensions.mesh.envoy.gateway.route_configs import closed_table, gateway_table
 from kvstore.extensions.mesh.envoy.gateway.transport import is_uncertified_gateway
+from kvstore.extensions.mesh.envoy.gateway.untrusted import is_untrusted, without_local_plaintext
 from kvstore.extensions.mesh.envoy.messages import Message, finished
 from kvstore.extensions.mesh.envoy.names import (
     CALL,
@@ -33,8 +34,10 @@ from kvstore.extensions.mesh.envoy.names import (
     PASSTHROUGH,
     PROXY,
     REDIRECTED,
+    UDP,
     ClusterName,
     ListenerName,
+    by_udp,
     inbound_name,
     listener_name,
     split_authority,
@@ -239,8 +242,11 @@ class Translation:
         """Resolves a full cluster name or an authority to its backend. The resulting port is the
         one that policies refer to."""
         if "|" in name:
-            parsed = ClusterName.of(name)
+            is_udp = name.startswith(UDP)
+            parsed = ClusterName.of(name.replace(UDP, f"{OUTBOUND}|", 1) if is_udp else name)
             found = backend_of(context, context.host(parsed.host), parsed.port)
+            if is_udp and is_untrusted(context, found):
+                found = without_local_plaintext(context, found, is_udp=True)
             return parsed._replace(port=found.port.number), found
         host, port = context.authority(name)
         found = backend_of(context, host, port)
@@ -273,11 +279,12 @@ class Translation:
             built = clusters.outbound_cluster(
                 context, name, cluster_name, found, looked_up, certificate
             )
-        refers_to = (
-            [Reference(ResourceType.ENDPOINTS, str(cluster_name))]
-            if built.type == built.EDS
-            else ()
-        )
+        refers_to = []
+        if built.type == built.EDS:
+            endpoints = str(cluster_name)
+            if name.startswith(UDP):
+                built.eds_cluster_config.service_name = endpoints = by_udp(endpoints)
+            refers_to.append(Reference(ResourceType.ENDPOINTS, endpoints))
         return context.result(finished(ResourceType.CLUSTER, name, built), refers_to)
 
     def _endpoints(self, name: str, context: TranslationContext) -> BuildResult:

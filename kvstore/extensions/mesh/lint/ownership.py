@@ -28,7 +28,10 @@ _OTHERS: Final = "the other callers' namespaces"
 _FORBIDDEN: Final = (
     "gateways send no traffic to another namespace's service without a ReferenceGrant there"
 )
-_DECLARED: Final = f"a ServiceEntry in the gateway's namespace or in {ROOT_NAMESPACE}"
+_DECLARED: Final = (
+    f"a ServiceEntry in the gateway's namespace or in {ROOT_NAMESPACE} that declares the host and "
+    "the port"
+)
 
 
 def check_ownership(policies: Policies, directory: HostDirectory) -> Iterator[LintWarning]:
@@ -96,14 +99,14 @@ def _forbidden_routes(
     resource: MeshResource[VirtualService], gateway: Caller, policies: Policies
 ) -> Iterator[LintWarning]:
     spec, own = resource.spec, (resource.name.namespace,)
-    hosts = [(it.authors or own, each.host) for it in spec.http for each in it.destinations]
-    hosts += ((own, each.destination.host) for it in (*spec.tls, *spec.tcp) for each in it.route)
-    for authors, host in hosts:
+    found = [(it.authors or own, each) for it in spec.http for each in it.destinations]
+    found += ((own, each.destination) for it in (*spec.tls, *spec.tcp) for each in it.route)
+    for authors, (host, _, port) in found:
         if host == CLOSED.host:
             continue
         if service := forbidden_service(policies, resource.kind, authors, host, gateway.namespace):
             remedy, redacted = f"a ReferenceGrant in {service.namespace}", _FORBIDDEN
-        elif is_forbidden_host(policies, resource.kind, authors, host, gateway):
+        elif is_forbidden_host(policies, resource.kind, authors, host, port, gateway):
             remedy, redacted = _DECLARED, f"gateways send no traffic to {host} without {_DECLARED}"
         else:
             continue

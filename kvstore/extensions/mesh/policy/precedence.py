@@ -485,7 +485,22 @@ def bound_to(
         if is_visible(each.spec.export_to, caller.namespace) and hosts_of(server, each):
             routes = routes_for(each.spec, caller, server.port)
             if any(routes):
-                yield each, _without_forbidden(policies, each, routes, caller)
+                yield each, _without_forbidden(policies, each, routes, caller, server.port)
+
+
+def at_built_in_name(
+    policies: Policies,
+    resource: MeshResource[VirtualService],
+    routes: Routes,
+    gateway: Caller,
+    port: int,
+) -> Routes:
+    """Returns a service's mesh routes as a gateway serves them under its built-in host name. Those
+    of a namespace that it does not trust have the same limits as routes bound to a Gateway."""
+    authors = {resource.name.namespace, *(each for route in routes.http for each in route.authors)}
+    if all(trusts(gateway.labels, each) for each in authors):
+        return routes
+    return _without_forbidden(policies, resource, routes, gateway, port)
 
 
 def forbidden_service(
@@ -507,11 +522,11 @@ def forbidden_service(
 
 
 def is_forbidden_host(
-    policies: Policies, kind: Kind, authors: Sequence[str], host: Host, gateway: Caller
+    policies: Policies, kind: Kind, authors: Sequence[str], host: Host, port: int, gateway: Caller
 ) -> bool:
     """Returns whether a route's destination is an external host that no ServiceEntry declares to a
     gateway, and that may be local, while the gateway does not trust one of the route's
-    namespaces."""
+    namespaces. `port` is 0 if it is unknown."""
     namespace = gateway.namespace
     if host.service or all(
         trusts(gateway.labels, each) or policies.ownership.acts_for(kind, each, namespace)
@@ -522,22 +537,34 @@ def is_forbidden_host(
         host = resolve_host(policies, host.name, namespace)
     except ValidationError:
         return False  # the name leads nowhere
-    is_declared = host.service or service_entry_of(policies, host, gateway).resource
-    return not is_declared and may_be_local(host.name)
+    if host.service:
+        return False
+    if host.is_pattern:
+        return True  # the request would choose the host name
+    entry = service_entry_of(policies, host, gateway).resource
+    if entry is None:
+        return may_be_local(host.name)
+    # If there is only one port, any number refers to it. Otherwise it is used as it is.
+    declared = [each.number for each in entry.spec.ports]
+    return len(declared) != 1 and port not in (0, *declared)
 
 
 def _without_forbidden(
-    policies: Policies, resource: MeshResource[VirtualService], routes: Routes, gateway: Caller
+    policies: Policies,
+    resource: MeshResource[VirtualService],
+    routes: Routes,
+    gateway: Caller,
+    port: int,
 ) -> Routes:
     """Makes the traffic to forbidden destinations fail, as the Gateway API does. Omitting the
-    routes would pass their requests on to later ones."""
+    routes would pass their requests on to later ones. `port` is the default destination port."""
 
     def is_allowed(destination: Destination, authors: Sequence[str] = ()) -> bool:
         authors = authors or (resource.name.namespace,)
         kind, host = resource.kind, destination.host
         return not (
             forbidden_service(policies, kind, authors, host, gateway.namespace)
-            or is_forbidden_host(policies, kind, authors, host, gateway)
+            or is_forbidden_host(policies, kind, authors, host, destination.port or port, gateway)
         )
 
     def http(route: HttpRoute) -> HttpRoute:

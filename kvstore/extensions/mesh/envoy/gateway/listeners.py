@@ -60,7 +60,7 @@ from kvstore.extensions.mesh.envoy.listeners import (
     after_providers,
 )
 from kvstore.extensions.mesh.envoy.messages import packed, socket_address
-from kvstore.extensions.mesh.envoy.names import ClusterName
+from kvstore.extensions.mesh.envoy.names import ClusterName, by_udp
 from kvstore.extensions.mesh.envoy.node_metadata import ListenAddress
 from kvstore.extensions.mesh.envoy.push_context import TranslationContext
 from kvstore.extensions.mesh.envoy.request_rules import mark
@@ -313,7 +313,7 @@ def datagram_listener(
     for target, weight in weighted_targets(targets):
         host, subset, port = target.destination
         port = port or port_of(context, host, gateway_port.called).number
-        cluster = str(ClusterName(host.name, port, subset))
+        cluster = by_udp(str(ClusterName(host.name, port, subset)))
         weights[cluster] = weights.get(cluster, 0) + weight
     if not weights:
         return None, []

@@ -47,7 +47,11 @@ from kvstore.extensions.mesh.envoy.resources import Reference, ResourceType
 from kvstore.extensions.mesh.envoy.route_options import retry_policy
 from kvstore.extensions.mesh.envoy.routes import table, translate_web_calls
 from kvstore.extensions.mesh.names import Host, covers, host_of_service
-from kvstore.extensions.mesh.policy.precedence import routes_for, virtual_service_of
+from kvstore.extensions.mesh.policy.precedence import (
+    at_built_in_name,
+    routes_for,
+    virtual_service_of,
+)
 from kvstore.extensions.mesh.resources.common_types import (
     Match,
     Protocol,
@@ -269,10 +273,9 @@ class _Table:
         if resource is None:
             return []
         called = backend_of(context, host, port).port.number
-        routes = routes_for(resource.spec, context.caller, called).http_or_default(
-            host, context.retries
-        )
-        return [RouteEntry(resource, route) for route in routes]
+        routes = routes_for(resource.spec, context.caller, called)
+        routes = at_built_in_name(context.push.policies, resource, routes, context.caller, port)
+        return [RouteEntry(resource, it) for it in routes.http_or_default(host, context.retries)]
 
 
 def _sorted(names: list[ServiceName]) -> Generator[None, None, Iterator[ServiceName]]:

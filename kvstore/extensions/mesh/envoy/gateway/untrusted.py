@@ -2,7 +2,8 @@
 
 An endpoint that may be local is left out, unless it has an identity. It is then marked, and the
 cluster uses mutual TLS for marked endpoints whatever the policies say. The mark does not depend on
-a policy, because Envoy updates clusters and endpoints separately.
+a policy, because Envoy updates clusters and endpoints separately. Envoy sends datagrams in
+plaintext, so UDP routes have clusters of their own, without any endpoint that may be local.
 
 `mesh explain` shares this module, so it imports none of Envoy's messages.
 """
@@ -26,10 +27,12 @@ def is_untrusted(context: TranslationContext, found: Backend) -> bool:
     return not is_trusted and is_from_other_namespace(context, found)
 
 
-def without_local_plaintext(context: TranslationContext, found: Backend) -> Backend:
+def without_local_plaintext(
+    context: TranslationContext, found: Backend, *, is_udp: bool = False
+) -> Backend:
     """Returns an untrusted backend without the endpoints that may be local and that the gateway
     cannot authenticate."""
-    can_authenticate = not is_uncertified_gateway(context.client)
+    can_authenticate = not (is_udp or is_uncertified_gateway(context.client))
     return found._replace(
         instances=[
             each

@@ -11,7 +11,8 @@ from envoy.config.cluster.v3.cluster_pb2 import Cluster
 from kvstore.extensions.mesh.envoy.node_metadata import client_of_node
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
-from kvstore.extensions.mesh.names import Host
+from kvstore.extensions.mesh.manifests.parser import read
+from kvstore.extensions.mesh.names import Host, Scope
 from kvstore.extensions.mesh.policy.gateway_trust import may_be_local, trust_labels
 from kvstore.extensions.mesh.policy.policies import Caller, Policies
 from kvstore.extensions.mesh.policy.precedence import is_forbidden_host
@@ -26,14 +27,18 @@ WEB = "web.shop.svc.cluster.local"
 PORTS = "ports: [{number: 80, name: http}]"
 
 
-def built(kind, instances=(), resources=(), *, host=WEB, own="edge", others=(), identity="/id"):
-    """Returns a resource of a gateway in the namespace `own` that also trusts `others`."""
+def built(kind, instances=(), resources=(), *, host=WEB, **gateway):
+    """Returns the cluster or the endpoints of a host."""
+    return result(kind, f"outbound|80||{host}", instances, resources, **gateway).resource.body
+
+
+def result(kind, name, instances, resources, *, own="edge", others=(), identity="/id"):
+    """Builds a resource of a gateway in the namespace `own` that also trusts `others`."""
     translation = Translation(Policies(resources), services(*instances))
     fields = {"metadata": trust_labels(own, others), "identity": identity}
     node = {"kvstore": gateway_metadata("0.0.0.0:80") | fields}
-    name = f"outbound|80||{host}"
     client = translation.sharing(kind, name, client_of_node(f"{own}/gateway/1", node))
-    return translation.build(kind, name, client).resource.body
+    return translation.build(kind, name, client)
 
 
 def instance(address, **metadata):
@@ -123,4 +128,63 @@ def test_routes_to_external_hosts(author, host, declared_in, is_forbidden):
     policies = Policies([document("se", spec, namespace=declared_in)] if declared_in else [])
     gateway = Caller("edge", trust_labels("edge", ()))
     kind = Kind.VIRTUAL_SERVICE
-    assert is_forbidden_host(policies, kind, [author], Host(host), gateway) is is_forbidden
+    assert is_forbidden_host(policies, kind, [author], Host(host), 80, gateway) is is_forbidden
+
+
+@pytest.mark.parametrize(
+    ("host", "port", "is_forbidden"),
+    [
+        ("api.example.com", 443, False),
+        ("api.example.com", 2379, True),
+        ("*.example.com", 80, True),
+    ],
+)
+def test_a_route_stays_within_what_an_entry_declares(host, port, is_forbidden):
+    ports = "ports: [{number: 80, name: http}, {number: 443, name: tls}]"
+    spec = f"hosts: ['*.example.com']\n{ports}\nresolution: DYNAMIC_DNS"
+    policies = Policies([document("se", spec, namespace="edge")])
+    gateway, kind = Caller("edge", trust_labels("edge", ())), Kind.HTTP_ROUTE
+    assert is_forbidden_host(policies, kind, ["shop"], Host(host), port, gateway) is is_forbidden
+
+
+@pytest.mark.parametrize("field", ["route: [{destination: %s}]", "mirror: %s"])
+@pytest.mark.parametrize("host", ["127.0.0.1", "local.example.com", "admin.edge"])
+def test_mesh_routes_under_a_built_in_name_need_trust(field, host):
+    fields = field % f"{{host: {host}, port: {{number: 2379}}}}"
+    if field.startswith("mirror"):
+        fields += ", route: [{destination: {host: web}}]"
+    resources = [document("vs", f"hosts: [web]\nhttp: [{{{fields}}}]")]
+    for others, is_called in (((), False), (("shop",), True)):
+        instances = [instance("10.0.0.1")]
+        table = result(ResourceType.ROUTES, "edge|80", instances, resources, others=others)
+        assert (f"|2379||{host}".encode() in table.resource.body) is is_called
+
+
+UDP_ROUTE = """
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: udp, namespace: edge}
+spec:
+  gatewayClassName: istio
+  listeners: [{name: udp, port: 5353, protocol: UDP, allowedRoutes: {namespaces: {from: All}}}]
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: UDPRoute
+metadata: {name: udp, namespace: shop}
+spec:
+  parentRefs: [{name: udp, namespace: edge}]
+  rules: [{backendRefs: [{name: web, port: 80}]}]
+"""
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "localhost"])
+def test_datagrams_reach_no_local_instance_even_with_an_identity(address):
+    resources = read(UDP_ROUTE, "udp.yaml", Scope("shop")).resources
+    instances = [instance(each, **dict([TLS_MODE])) for each in (address, "10.0.0.1")]
+    for others, is_called in (((), False), (("shop",), True)):
+        found = result(ResourceType.LISTENER, "edge|udp|5353", instances, resources, others=others)
+        while found.refers_to:  # to the cluster, and from there to its endpoints
+            ((kind, name),) = found.refers_to
+            found = result(kind, name, instances, resources, others=others)
+        assert b"10.0.0.1" in found.resource.body
+        assert (address.encode() in found.resource.body) is is_called
