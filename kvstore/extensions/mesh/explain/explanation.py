@@ -251,8 +251,12 @@ def at_gateways(
     running = gateways_of(context.push)
     is_described = bool(host.service or context.entry(host))
     for gateway in context.push.policies.gateways:
-        serving = (each.namespace for each in running if serves_listeners(each, gateway))
-        proxy = Caller(next(serving, gateway.name.namespace), gateway.spec.selector)
+        serving = (
+            Caller(each.namespace, each.labels)
+            for each in running
+            if serves_listeners(each, gateway)
+        )
+        proxy = next(serving, Caller(gateway.name.namespace, gateway.spec.selector))
         problem = why_unserved(gateway, running) if running else ""
         for server in gateway.spec.servers:
             for resource, routes in bound_to(context.push.policies, gateway, server, proxy):

@@ -9,14 +9,16 @@ pytest.importorskip("envoy.config", reason="xds-protos is not installed")
 from envoy.config.cluster.v3.cluster_pb2 import Cluster
 
 from kvstore.extensions.mesh.envoy.node_metadata import client_of_node
+from kvstore.extensions.mesh.envoy.push_context import PushContext
 from kvstore.extensions.mesh.envoy.resources import ResourceType
 from kvstore.extensions.mesh.envoy.translation import Translation
+from kvstore.extensions.mesh.explain import explain
 from kvstore.extensions.mesh.manifests.parser import read
 from kvstore.extensions.mesh.names import Host, Scope
 from kvstore.extensions.mesh.policy.gateway_trust import may_be_local, trust_labels
 from kvstore.extensions.mesh.policy.policies import Caller, Policies
 from kvstore.extensions.mesh.policy.precedence import is_forbidden_host
-from kvstore.extensions.mesh.resources.common_types import TLS_MODE
+from kvstore.extensions.mesh.resources.common_types import GATEWAY_LABELS, TLS_MODE
 from kvstore.extensions.mesh.resources.model import Kind
 from kvstore.model.instances import Instance
 from tests.support.mesh.gateways import gateway_metadata
@@ -188,3 +190,18 @@ def test_datagrams_reach_no_local_instance_even_with_an_identity(address):
             found = result(kind, name, instances, resources, others=others)
         assert b"10.0.0.1" in found.resource.body
         assert (address.encode() in found.resource.body) is is_called
+
+
+@pytest.mark.parametrize(("others", "is_listed"), [((), False), (("shop",), True)])
+def test_explain_lists_a_route_to_an_external_host_only_if_it_works(others, is_listed):
+    server = "{port: {number: 80, name: http, protocol: HTTP}, hosts: ['*/www.example.com']}"
+    route = "http: [{route: [{destination: {host: api.example.com}}]}]"
+    resources = [
+        document("gw", f"servers: [{server}]", "web", "edge"),
+        document("vs", f"hosts: [www.example.com]\ngateways: [edge/web]\n{route}"),
+    ]
+    labels = {**GATEWAY_LABELS, **trust_labels("edge", others)}
+    gateway = Instance("edge", "gateway", "1", "10.0.0.9", {"http": 80}, metadata=labels)
+    push = PushContext(Policies(resources), services(gateway))
+    findings = explain(push, "www.example.com", "shop").findings
+    assert any("to api.example.com" in each.text for each in findings) is is_listed
