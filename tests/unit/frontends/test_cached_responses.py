@@ -338,8 +338,9 @@ async def test_cached_responses_equal_uncached(
     monkeypatch.setattr(consul_limits, "INLINE_RENDER_INSTANCES_MAX", 3)
     rng = random.Random(seed)
     async with serving(tmp_path) as member:
-        if seed % 4 == 3:
-            member.catalog.responses.max_bytes = 100_000
+        is_small = seed % 4 == 3
+        if is_small:
+            member.catalog.responses.max_bytes = 250_000  # holds most of one round's responses
         changes = Changes(member, rng)
         monkeypatch.setattr(RegistryService, "has_leader", property(lambda _: changes.has_leader))
         for _ in range(6):
@@ -352,6 +353,7 @@ async def test_cached_responses_equal_uncached(
         sections = member.catalog.responses.sections
         # Only blocking queries on keys use this section.
         assert [name for name, each in sections.items() if not each.hits] == ["consul_keys"]
+        assert bool(member.catalog.responses.evictions) is is_small
         assert all(server.site.served for server in member.servers)
 
 
