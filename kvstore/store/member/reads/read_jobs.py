@@ -112,6 +112,8 @@ class _FairQueue:
         """The total number of queued reads."""
         self._untried: OrderedDict[str, None] = OrderedDict()
         """The clients with only one queued read, which `take_untried` has not returned yet."""
+        self._last_started: str | None = None
+        """The client whose read `next` has returned last."""
 
     def join(self, read: Read) -> None:
         name = read.queue_key
@@ -120,7 +122,8 @@ class _FairQueue:
             queue = self._queues[name] = deque()
         if read.has_memory:
             queue.appendleft(read)
-            self._queues.move_to_end(name, last=False)
+            if name != self._last_started:  # or the pages of a large result would take every turn
+                self._queues.move_to_end(name, last=False)
         else:
             queue.append(read)
         self.length += 1
@@ -151,6 +154,7 @@ class _FairQueue:
             if running.count(name) < MAX_PINNED_VIEWS_PER_CLIENT:
                 read = queue.popleft()
                 self.length -= 1
+                self._last_started = name
                 if not queue:
                     del self._queues[name]
                     self._untried.pop(name, None)
