@@ -13,6 +13,7 @@ from kvstore.store.statemachine.estimates import Estimate
 from kvstore.store.statemachine.jobs import Job
 from kvstore.store.statemachine.limits import SLICE_BYTES, SLICE_OPERATIONS
 from kvstore.store.statemachine.quota import PUT_OVERHEAD_BYTES
+from kvstore.store.statemachine.znodes.acls import ACL_ENTRY_WORK
 from kvstore.store.statemachine.znodes.paths import Keys
 from kvstore.store.statemachine.znodes.records import BUILT_IN, read_node
 from kvstore.store.statemachine.znodes.transaction import WRITE_BYTES_MAX
@@ -108,7 +109,7 @@ class WriteEstimator:
             self._work_bytes += _UNKNOWN_NODE_BYTES
             self._note(path, _UNKNOWN_NODE_BYTES, _UNKNOWN_NODE_BYTES)
         elif (node := read_node(path, stored[0])) is not None:
-            self._work_bytes += len(stored[0] or b"")
+            self._work_bytes += len(stored[0] or b"") + ACL_ENTRY_WORK * len(node.acl)
             self._note(path, len(node.data or b""), self._size_of(node.acl))
 
     def _note(self, path: str, data_bytes: int, acl_bytes: int) -> None:
