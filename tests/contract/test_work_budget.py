@@ -277,9 +277,12 @@ def test_small_requests_for_large_values(client: Client, keys: int, counts: bool
     outer = call("Txn", success=[{"request_txn": nested}])
     (inner,) = outer.responses
     assert of(inner.response_txn.responses[0].response_range.kvs) == pairs
-    puts = [{"request_put": {"key": key, "ignore_value": True, "prev_kv": True}} for key in stored]
+    copied = pairs[:44]  # One write may copy 64 MiB.
+    puts = [
+        {"request_put": {"key": key, "ignore_value": True, "prev_kv": True}} for key, _ in copied
+    ]
     result = call("Txn", success=puts)
-    assert of(each.response_put.prev_kv for each in result.responses) == pairs
+    assert of(each.response_put.prev_kv for each in result.responses) == copied
     deleted = call("DeleteRange", **span, prev_kv=True)
     assert (deleted.deleted, of(deleted.prev_kvs)) == (keys, pairs)
 
@@ -291,7 +294,7 @@ def test_small_requests_for_large_values(client: Client, keys: int, counts: bool
     of_nested, of_txn, of_deletion = until(recorded, "the writes are recorded")
     assert [each["action"] for each in of_nested["changes"]] == ["put"]
     assert (len(of_txn["changes"]), of_txn["succeeded"], of_deletion["deleted"]) == (
-        keys,
+        len(copied),
         True,
         keys,
     )
