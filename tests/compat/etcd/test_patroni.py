@@ -154,8 +154,9 @@ def patroni(store: Store) -> Iterator[tuple[Member, Member]]:
     with ExitStack() as stack:
         work_dir = Path(tempfile.mkdtemp(prefix="patroni-"))
         stack.callback(shutil.rmtree, work_dir)
-        pip = ["-m", "pip", "install", "-q", "--disable-pip-version-check", "--target", "libraries"]
-        build(work_dir, sys.executable, *pip, *LIBRARIES)
+        # The dependencies differ between versions of Python.
+        pip = ["-m", "pip", "--python", interpreter(), "install", "-q", "--target", "libraries"]
+        build(work_dir, sys.executable, *pip, "--disable-pip-version-check", *LIBRARIES)
         for access in store.values():
             # copy the files to where the unprivileged user can read them
             for each in FILES & access.keys():
