@@ -522,17 +522,23 @@ def test_nightly_envoy_reaches_a_member_alongside_hanging_names(names, tmp_path)
 
 
 @preloaded.fresh()
-def test_nightly_sidecar_reaches_upstreams_alongside_a_hanging_name(names, member, tmp_path):
+def test_nightly_sidecar_reaches_upstreams_alongside_a_hanging_name(
+    names, member, tmp_path, request
+):
     from tests.support.agents import Agent
+    from tests.support.mesh.web_backends import EchoBackend
+
+    backend = EchoBackend("slow")
+    request.addfinalizer(backend.stop)
 
     def entry(name):
-        ports = [{"number": 80, "name": "http", "targetPort": member.http_port}]
+        ports = [{"number": 80, "name": "http", "targetPort": backend.server_port}]
         spec = {"hosts": [f"{name}.test"], "resolution": "DNS", "ports": ports}
         kind = {"apiVersion": "networking.istio.io/v1", "kind": "ServiceEntry"}
         return json.dumps({**kind, "metadata": {"name": name}, "spec": spec})
 
     def responds_to(name):
-        request = urllib.request.Request(f"http://{name}.test/livez")
+        request = urllib.request.Request(f"http://{name}.test/")
         request.set_proxy(proxy.removeprefix("http://"), "http")
         with suppress(OSError), urllib.request.urlopen(request, timeout=within_s(5)):
             return True
