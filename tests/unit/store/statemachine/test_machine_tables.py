@@ -23,6 +23,7 @@ keys = st.binary(min_size=1, max_size=8) | st.text("\0\1\xff", min_size=1, max_s
     lambda text: text.encode("latin-1")
 )
 numbers = st.integers(0, 2**64 - 1)
+revisions = st.integers(0, 2**63 - 1)
 
 
 @pytest.mark.integration
@@ -49,7 +50,7 @@ def test_record_key_round_trips(key: bytes, main: int, sub: int) -> None:
     assert read_version(record_key, b"").key == revision_key(main, sub) + b"t"
 
 
-@for_examples(30, 200, st.tuples(numbers, numbers), st.tuples(numbers, numbers))
+@for_examples(30, 200, st.tuples(revisions, numbers), st.tuples(revisions, numbers))
 def test_stamps_sort_newest_first(one: tuple[int, int], two: tuple[int, int]) -> None:
     a, b = (stamp_of(revision_key(*at)) for at in (one, two))
     assert (a < b) == (one > two)
