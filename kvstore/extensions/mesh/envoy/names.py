@@ -1,16 +1,22 @@
 """The naming scheme of xDS resources.
 
-| name | resource | |---|---| | `outbound|8080||payment.shop.svc.cluster.local` | a cluster and its
-endpoints | | `outbound|8080|v1|payment.shop.svc.cluster.local` | the same for the subset `v1` | |
-`grpc|8080||payment.shop.svc.cluster.local` | the same, always using HTTP/2 | | `payment`,
-`payment:80`, `payment.shop:8080` | the same, named by authority | | `inbound|8080||` | the cluster
-for the local application | | `passthrough` | the cluster for hosts outside the mesh | |
-`outbound|8080|payment.shop.svc.cluster.local` | an outbound listener and its routes | |
-`inbound|8080` | an inbound listener | | `proxy` | the `http_proxy` listener and its routes | |
-`redirected` | the listener for intercepted connections | | `original` | the original destination
-cluster | | `call|240.240.0.1:8080|payment` | a cluster by which a sidecar announces an upstream | |
-`edge|8080` | a gateway listener and its routes | | `edge|8443|shop/web|https` | the routes of a
-gateway server that terminates TLS |
+HOST is a full name, such as `payment.shop.svc.cluster.local`.
+
+    outbound|8080||HOST             a cluster and its endpoints
+    outbound|8080|v1|HOST           the same for the subset `v1`
+    grpc|8080||HOST                 the same, always using HTTP/2
+    udp|8080||HOST                  the same, for a gateway's UDP routes
+    payment, payment.shop:8080      the same, named by authority
+    inbound|8080||                  the cluster for the local application
+    passthrough                     the cluster for hosts outside the mesh
+    outbound|8080|HOST              an outbound listener and its routes
+    inbound|8080                    an inbound listener
+    proxy                           the `http_proxy` listener and its routes
+    redirected                      the listener for intercepted connections
+    original                        the original destination cluster
+    call|240.240.0.1:8080|payment   a cluster by which a sidecar announces an upstream
+    edge|8080                       a gateway listener and its routes
+    edge|8443|shop/web|https        the routes of a gateway server that terminates TLS
 
 Proxyless gRPC clients request listeners by target, as in `xds:///payment.shop:8080`. Servers
 request `inbound|10.0.0.5:8080`. `mesh.proxyless.dns_clusters` defines the names of per-instance
