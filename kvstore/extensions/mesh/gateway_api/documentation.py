@@ -104,7 +104,9 @@ If a route names a port that the backend lacks, the traffic goes to the instance
 the Service's only port. `mesh lint` warns if the backend has several ports.
 
 A `Hostname` backend without a ServiceEntry is resolved through DNS. Requests get 503 if that
-fails. A UDPRoute can have up to 16 backends.
+fails, and 500 if the gateway
+[does not trust the route's namespace](gateway.md#share-a-gateway-between-teams).
+A UDPRoute can have up to 16 backends.
 
 ## Namespace selectors
 
