@@ -2,8 +2,8 @@
 
 The quota is checked when a write arrives, against a size that excludes unapplied writes. Rejecting
 a write because of those would be premature, because they may fail or reuse free pages. Instead,
-each member limits the data that it has in flight to a share of the remaining space. Further writes
-wait in the proposal queue. The NOSPACE alarm overtakes them, and rejects them when they are
+each member limits the data that it has in flight to a share of half the remaining space. Further
+writes wait in the proposal queue. The NOSPACE alarm overtakes them, and rejects them when they are
 applied.
 
 With compaction by size, a store above its quota may only have to discard history, which takes a
@@ -146,7 +146,8 @@ class QuotaTracker:
                 self._may_raise_alarm = False
                 self._raise_alarm()
             return 0
-        space_bytes = max(left_bytes, self._reserve_bytes // _MIN_SPACE_DIVISOR)
+        # The other members' writes in flight are not counted yet, and may take the other half.
+        space_bytes = max(left_bytes // 2, self._reserve_bytes // _MIN_SPACE_DIVISOR)
         return space_bytes // self._writers
 
     def update(self) -> None:
