@@ -14,7 +14,11 @@ from tests.support import builds
 from tests.support.preloading import preloaded
 from tests.support.runner import heap, nightly_seeds, side_by_side
 
-pytest_plugins = ("tests.support.runner.cpu_times", "tests.support.runner.pauses")
+pytest_plugins = (
+    "tests.support.runner.cpu_times",
+    "tests.support.runner.pauses",
+    "tests.support.runner.timeouts",
+)
 
 # Must run before any project module is imported.
 builds.choose(builds.chosen())
@@ -64,14 +68,6 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     """Runs tests marked `fresh`, and the fixtures they set up, with new interpreters."""
     with preloaded.fresh() if item.get_closest_marker("fresh") else nullcontext():
         return (yield)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_timeout_set_timer() -> Generator[None, object, object]:
-    """Repeats the timeout's signal, because an event loop swallows the exception of a callback."""
-    result = yield
-    signal.setitimer(signal.ITIMER_REAL, signal.getitimer(signal.ITIMER_REAL)[0], 10)
-    return result
 
 
 def _fail_if_skipped(report):

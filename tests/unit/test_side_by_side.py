@@ -102,6 +102,46 @@ def test_an_interrupted_worker_leaves_no_process(tmp_path: Path) -> None:
     until(lambda: not process.exists(), "the server has exited")
 
 
+FORK = """
+import multiprocessing, time
+
+def test_fork(): multiprocessing.get_context("fork").Process(target=time.sleep, args=[3600]).start()
+"""
+
+
+def test_a_leftover_fork_does_not_keep_the_output_open(tmp_path: Path) -> None:
+    code, output = run(tmp_path, test_a=FORK)
+    assert (code, "1 passed" in output) == (0, True), output
+
+
+TIMEOUTS = """
+import time, pytest
+from tests.support.runner import timeouts
+
+timeouts.SIDE_BY_SIDE_MIN_S, timeouts.REPEAT_S = 3, 0.5
+
+class SlowToFormat:
+    def __repr__(self):
+        time.sleep(1)
+        return "formatted completely"
+
+def hang(argument): time.sleep(3600)
+
+def test_hangs(): hang(SlowToFormat())
+
+@pytest.mark.timeout(0.01)
+def test_is_slowed_down(): time.sleep(0.05)
+"""
+
+
+def test_a_timeout_is_extended_and_fails_only_its_own_test(tmp_path: Path) -> None:
+    plugins = "-p", "pytest_timeout", "-p", "tests.support.runner.timeouts"
+    code, output = run(tmp_path, *plugins, test_a=TIMEOUTS)
+    assert (code, "1 failed, 1 passed" in output) == (1, True), output
+    assert "Timeout (>3.0s)" in output
+    assert "argument = formatted completely" in output
+
+
 LEAK = """
 import sys, threading
 

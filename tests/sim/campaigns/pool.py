@@ -64,7 +64,7 @@ def _run(job: Job) -> tuple[Job, SeedOutcome]:
 
 
 def run_jobs(jobs: Iterable[Job]) -> Generator[tuple[Job, SeedOutcome]]:
-    """Runs the jobs and yields results in any order. Closing the generator cancels pending jobs."""
+    """Runs the jobs and yields results in any order. Closing the generator stops the rest."""
     waiting = iter(jobs)
     for first in waiting:
         yield from _run_some(chain((first,), islice(waiting, _JOBS_MAX - 1)))
@@ -86,5 +86,5 @@ def _run_some(waiting: Iterator[Job]) -> Generator[tuple[Job, SeedOutcome]]:
                 for future in done:
                     yield future.result()
         finally:
-            for future in running:
-                future.cancel()
+            if running:
+                pool.kill_workers()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import atexit
 import gc
+import multiprocessing
 import os
 import signal
 import traceback
@@ -19,7 +20,6 @@ from collections.abc import Generator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import groupby
-from multiprocessing import Pipe
 from multiprocessing.connection import Connection
 from select import select
 from typing import Any, Final, NoReturn
@@ -118,7 +118,7 @@ class _Worker:
 
 
 def _start(session: pytest.Session, part: Part, others: list[_Worker]) -> _Worker:
-    results, sender = Pipe(duplex=False)
+    results, sender = multiprocessing.Pipe(duplex=False)
     pid = os.fork()
     if not pid:
         for each in (results, *(worker.results for worker in others)):
@@ -171,6 +171,9 @@ def _work(session: pytest.Session, part: Part, sender: Connection) -> NoReturn:
             session._setupstate.teardown_exact(None)  # stops the servers of an interrupted test
             atexit._run_exitfuncs()
             preloaded.kill_children()  # in case a fixture's teardown was interrupted
+            # A leftover fork would keep the run's output open, and its reader would never finish.
+            for child in multiprocessing.active_children():
+                child.kill()
         sender.send([])
         exit_code = 0
     except Exception:
