@@ -63,8 +63,9 @@ def alive(member: Member, tenants: list[Tenant]) -> Iterator[None]:
     over = threading.Event()
 
     def beat() -> None:
-        for tenant in tenants:
-            tenant.beat(member)
+        # One after another, the heartbeats of a round could take longer than the TTL.
+        with ThreadPoolExecutor(2 * len(TENANTS)) as senders:
+            list(senders.map(lambda tenant: tenant.beat(member), tenants))
 
     def repeat() -> None:
         while not over.wait(TTL_S / 4):
