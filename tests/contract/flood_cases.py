@@ -418,12 +418,21 @@ def observe_large_value(c: FloodClient) -> int:
 def wait_behind_large_value(c: FloodClient) -> int:
     for _ in range(_calls_to_exhaust(c)):
         lease = c.member.rpc(RPC_PATHS["Lease/LeaseGrant"], TTL=600).ID
-        c.start(
-            "Lock/Lock", request_of("Lock/Lock", name=b"large", lease=lease).SerializeToString()
-        )
-        read = partial(c.member.rpc, RPC_PATHS["KV/Range"], key=b"large/%x" % lease)
-        until(lambda read=read: read().count, "the waiter is queued", TIMEOUT_S)
+        until(partial(_join_queue, c, lease), "a Lock call is admitted", TIMEOUT_S)
     return 0
+
+
+def _join_queue(c: FloodClient, lease: int) -> bool:
+    """Returns False if the call is rejected. Reading the owner's value makes it an expensive write,
+    and on a slow host those wait too long for their turn."""
+    request = request_of("Lock/Lock", name=b"large", lease=lease)
+    call = c.start("Lock/Lock", request.SerializeToString())
+    read = partial(c.member.rpc, RPC_PATHS["KV/Range"], key=b"large/%x" % lease)
+    until(lambda: call.done() or read().count, "the waiter is queued", TIMEOUT_S)
+    if not call.done():
+        return True
+    assert total(call) == REJECTED
+    return False
 
 
 @flood("grpc Lock/Lock", "grpc Election/Campaign", expected=SOME_REJECTED)
