@@ -20,10 +20,15 @@ def before_load_schema(context, document):
     put = document["paths"]["/keys/{key}"]["put"]
     (omitted,) = (each for each in put["parameters"] if each["name"] == %r)
     put["parameters"].remove(omitted)
+    for operation in document["paths"]["/keys/{key}"].values():
+        operation["parameters"] = [
+            it for it in operation["parameters"] if (it["name"], it["in"]) != ("key", "query")
+        ]
 
 cli.schemathesis()
 """
-"""Omits one of two mutually exclusive parameters, a constraint that OpenAPI cannot express."""
+"""Omits one of two mutually exclusive parameters, and the one that needs the path `/keys/-`.
+OpenAPI cannot express these constraints."""
 REQUESTS = 50
 """The number of requests of each kind per operation."""
 SETTINGS = """

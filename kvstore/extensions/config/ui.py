@@ -13,7 +13,7 @@ from kvstore.frontends.http.response import Response
 from kvstore.pb import config_pb2 as pb
 
 _SERVICE: Final = "/kvstore.config.v1.Config/"
-_PREFIX: Final = Param("prefix", "The prefix, such as /shop/.", b"")
+_PREFIX: Final = Param("prefix", "The prefix, such as /shop/.", b"", is_required=True)
 _CHANGES_DEFAULT: Final = 100
 _CHANGES_MAX: Final = 1_000
 

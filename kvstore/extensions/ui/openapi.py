@@ -105,6 +105,9 @@ def _param(param: Param, location: str) -> dict[str, Any]:
             schema = {"type": "string", "default": param.default, **param.form}
     if param.choices:
         schema["enum"] = list(param.choices)
-    if location == "header":
+    if location == "header" or param.is_required:
         del schema["default"]
-    return {"name": param.name, "in": location, "description": param.description, "schema": schema}
+    described = {"name": param.name, "in": location, "description": param.description}
+    if param.is_required:
+        return {**described, "required": True, "schema": {**schema, "minLength": 1}}
+    return {**described, "schema": schema}

@@ -45,6 +45,8 @@ class Param(NamedTuple):
     """The allowed values of a string parameter. Empty allows any."""
     form: Schema = schemas.ANY
     """Further constraints for the OpenAPI document. The handler enforces them."""
+    is_required: bool = False
+    """Whether a query parameter must be present and not empty."""
 
 
 class ApiRoute(NamedTuple):
@@ -212,7 +214,7 @@ def _parse_json(body: bytes) -> Any:
 
 
 def read_query(query: str, route: ApiRoute) -> dict[str, Value]:
-    """Parses the query string. Raises `UiApiError` for an unknown or invalid parameter."""
+    """Parses the query string. Raises `UiApiError` for a missing or invalid parameter."""
     declared = {each.name: each for each in route.params}
     values: dict[str, Value] = {}
     try:
@@ -232,6 +234,9 @@ def read_query(query: str, route: ApiRoute) -> dict[str, Value]:
         value = _value(param, text)
         if values.setdefault(name, value) != value:
             reject(f"parameter {name} is repeated", "Send it once. Separate list items by commas.")
+    for param in route.params:
+        if param.is_required and not values.get(param.name):
+            reject(f"parameter {param.name} is missing or empty", f"Add it. {param.description}")
     return values
 
 

@@ -105,6 +105,11 @@ def test_permissions(member, shop):
     shop.api("config/versions?prefix=/pay", 403)
 
 
+@pytest.mark.parametrize("path", ["config/versions", "config/changes?prefix="])
+def test_the_http_api_requires_a_prefix(shop, path):
+    assert "parameter prefix is missing or empty" in str(shop.api(path, 400))
+
+
 def test_quota_applies_to_the_keys_but_not_to_their_history(member, shop):
     member.root.must("quota", "set", "--prefix", "/shop/quota/", "--keys", "2")
     apply(shop, "/shop/quota", "a: 1\nb: 1")
