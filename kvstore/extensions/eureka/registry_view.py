@@ -229,6 +229,8 @@ class ChangeTracker:
                     await time_slice.yield_to_loop()
             while self._touched:
                 service = self._touched.pop()
+                if service not in self._index:
+                    self._vips.forget(service)
                 self._update_rule(service)
                 self._queue_claimants(_Claim(service.service))
                 if time_slice.expired:

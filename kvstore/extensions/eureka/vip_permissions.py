@@ -45,7 +45,8 @@ class VipPermissions:
         }
         """The services that a permission names. They are protected even without instances."""
         self._writers: dict[ServiceName, list[tuple[str, KeyRanges]]] = {}
-        self._logged: set[tuple[str, str]] = set()
+        self._logged: dict[ServiceName, set[str]] = {}
+        """For each service, the other services for which a denial has been logged."""
 
     def permitted(self, instance: Instance) -> Instance:
         """Returns an instance without the VIP addresses that it may not have."""
@@ -54,6 +55,11 @@ class VipPermissions:
         denied = {each for each in claimed_services(instance) if self._denies(instance, each)}
         return without_vips(instance, denied) if denied else instance
 
+    def forget(self, service: ServiceName) -> None:
+        """Discards what is known about a service that has no instances left."""
+        self._writers.pop(service, None)
+        self._logged.pop(service, None)
+
     def _denies(self, instance: Instance, claimed: str) -> bool:
         service = ServiceName(DEFAULT_NAMESPACE, claimed)
         if service not in self._registry.services and claimed.encode() not in self._granted:
@@ -61,7 +67,7 @@ class VipPermissions:
         key, prefix = instance_key(instance.name), service_prefix(service)
         for user, writable in self._writers_of(instance.name.of):
             if writable.covers(key, b"") and not writable.covers(prefix, end_of(prefix)):
-                self._log_once(instance.service, claimed, user, prefix)
+                self._log_once(instance.name.of, claimed, user, prefix)
                 return True
         return False
 
@@ -77,14 +83,15 @@ class VipPermissions:
             ]
         return self._writers[service]
 
-    def _log_once(self, service: str, claimed: str, user: str, prefix: bytes) -> None:
-        if (service, claimed) not in self._logged:
-            self._logged.add((service, claimed))
+    def _log_once(self, service: ServiceName, claimed: str, user: str, prefix: bytes) -> None:
+        logged = self._logged.setdefault(service, set())
+        if claimed not in logged:
+            logged.add(claimed)
             _LOG.warning(
                 "ignoring a VIP address of service %s, because it names service %s, which user %r "
                 "may not register; change the address, or grant that user write permission on the "
                 "prefix %s",
-                service,
+                service.service,
                 claimed,
                 user,
                 prefix.decode(),

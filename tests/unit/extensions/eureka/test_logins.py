@@ -60,6 +60,24 @@ async def test_vip_address_of_another_service_needs_its_permission(tmp_path: Pat
 
 
 @on_loop
+async def test_a_denied_vip_address_is_remembered_only_while_its_service_exists(
+    tmp_path: Path, caplog
+) -> None:
+    async with eureka(tmp_path, logins=QUICK) as client:
+        await two_users(client.frontends)
+        root, shop = basic("root", "root"), basic("shop", "shop")
+        cache = ClientCache(client, headers=root)
+        for lifetime in (1, 2):
+            for vips in ("pay", "pay,shop"):
+                claiming = record("SHOP", vipAddress=vips)
+                assert (await client.post(claiming, headers=shop)).status == 204
+                await cache.catch_up()
+            assert caplog.text.count("ignoring a VIP address of service shop,") == lifetime
+            assert await client.delete("apps/SHOP/h1", headers=shop) == 200
+            await cache.catch_up()
+
+
+@on_loop
 async def test_each_user_has_a_list_of_its_own(tmp_path: Path) -> None:
     async with eureka(tmp_path, logins=QUICK) as client:
         # A password is ignored while authentication is disabled.
