@@ -191,7 +191,7 @@ class KeyValues:
         read = Read(start, done, caller, short, has_memory)
         if not linearizable and caller is not None and self._member.machine.auth.enabled:
             read = Read(start, partial(self._retry_denied, read), caller, short, has_memory)
-        if read.queue_key:
+        if caller is not None and read.queue_key:
             lane = self._work.client(read.queue_key).reads
             if short:
                 turn = Turn(lane, REQUEST_WORK_BYTES, read.done)

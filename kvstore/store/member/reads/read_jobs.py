@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from kvstore.errors import TIMEOUT, TOO_MANY_REQUESTS, EtcdError, detach
 from kvstore.store.member.callbacks import Done
@@ -32,6 +32,10 @@ from kvstore.store.statemachine import Job, Principal, StateMachine, StateView
 
 type Reading[T] = Callable[[StateView], Job[T]]
 """A function that starts a read on a view."""
+
+_PAGES: Final = "large results"
+"""The queue key of the reads that hold memory and have no caller, such as the pages of a Consul
+tree. In the member's own queue, they would keep overtaking its other reads."""
 
 
 class Caller(Protocol):
@@ -72,8 +76,10 @@ class Read:
         self.has_memory = has_memory
         """Whether the memory of its result is reserved. It then starts before the other long reads,
         because those that wait for memory cannot go on until it has finished."""
-        self.queue_key = "" if caller is None else client_name(caller.principal, caller.peer)
+        self.queue_key = _PAGES if has_memory else ""
         """The client's user or connection. Other reads with the same key start in order."""
+        if caller is not None:
+            self.queue_key = client_name(caller.principal, caller.peer)
 
     @property
     def is_abandoned(self) -> bool:
@@ -120,12 +126,13 @@ class _FairQueue:
         queue = self._queues.get(name)
         if queue is None:
             queue = self._queues[name] = deque()
-        if read.has_memory:
+        if read.has_memory and name != _PAGES:
             queue.appendleft(read)
-            if name != self._last_started:  # or the pages of a large result would take every turn
-                self._queues.move_to_end(name, last=False)
         else:
             queue.append(read)
+        # The pages of a large result must not take every turn.
+        if read.has_memory and name != self._last_started:
+            self._queues.move_to_end(name, last=False)
         self.length += 1
         if len(queue) == 1 and read.caller is not None:
             self._untried[name] = None

@@ -126,14 +126,23 @@ def test_a_read_that_holds_its_memory_starts_first(reads: Reads, peers: int) -> 
     assert reads.run()[0] == "granted"
 
 
+@pytest.mark.parametrize("client", [Client("other"), None], ids=["client", "member"])
 @pytest.mark.parametrize("slices", [1, 3])
-def test_pages_of_a_read_that_holds_memory_do_not_starve_others(reads: Reads, slices: int) -> None:
+def test_pages_of_a_read_that_holds_memory_do_not_starve_others(
+    reads: Reads, slices: int, client: Client | None
+) -> None:
     reads.add("page", has_memory=True)
-    reads.add("range", Client("other"), slices=slices)
+    reads.add("range", client, slices=slices)
     for _ in range(2 * slices):
         reads.jobs.step()
         reads.add("page", has_memory=True)
     assert "range" in reads.finished
+
+
+def test_pages_of_different_reads_start_in_order(reads: Reads) -> None:
+    for number in range(3):
+        reads.add(f"{number}", has_memory=True)
+    assert reads.run() == ["0", "1", "2"]
 
 
 def test_one_client_does_not_hold_all_views(reads: Reads) -> None:
