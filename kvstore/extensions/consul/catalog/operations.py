@@ -124,6 +124,8 @@ class PendingCatalog:
         """By node, its instances and the address that each has recorded for it."""
         self._read_nodes: dict[str, None] = {}
         self._read_instances: dict[InstanceName, None] = {}
+        self._written: set[tuple[str, str, str]] = set()
+        """The kind, node and ID of each object that an operation has set."""
         # Services on a node can share an ID, which then refers to the one that is added last.
         for entry in sorted(self.found.values(), key=precedence, reverse=True):
             self._put(entry.valid_instance)
@@ -147,6 +149,8 @@ class PendingCatalog:
                     raise PreconditionError(
                         f"failed to {what} {operation.description}, index is stale"
                     )
+            if verb in ("set", "cas"):
+                self._written.add((kind, operation.node, operation.id))
             return handler(self, operation)
         except ValidationError as error:
             raise InvalidOperationError(str(error)) from None
@@ -201,7 +205,22 @@ class PendingCatalog:
             found = _HANDLERS[operation.kind, READING](self, operation)
         except PreconditionError:
             return 0
-        return int(found(0)[operation.kind]["ModifyIndex"]) if found is not None else 0
+        if found is None:
+            return 0
+        is_written = (operation.kind, operation.node, operation.id) in self._written
+        revision = 0 if is_written else self._stored_revision(operation)
+        return int(found(revision)[operation.kind]["ModifyIndex"])
+
+    def _stored_revision(self, op: ObjectOperation) -> int:
+        """Returns the revision that an object's record had before the transaction. A node or a
+        service shares its record with its checks, which earlier operations may have changed."""
+        instance = None
+        if op.kind == "Service":
+            instance = self._service(op.node, op.id)
+        elif op.kind == "Check":
+            instance = self._with_check(op.node, op.id)
+        stored = self._stored_nodes[op.node] if instance is None else self.found.get(instance.name)
+        return 0 if stored is None else stored.revision
 
     # ---- updating pending state ----------------------------------------------------------
 

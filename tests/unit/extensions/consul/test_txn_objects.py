@@ -155,6 +155,31 @@ async def test_external_monitor_updates_checks_with_cas(tmp_path: Path) -> None:
         assert len(await consul.get("health/service/Web_App?passing")) == 1
 
 
+@on_loop
+async def test_cas_of_a_check_ignores_the_transactions_other_checks(tmp_path: Path) -> None:
+    """This is how consul-esm reports a batch of results."""
+    async with serving(tmp_path) as consul:
+        await with_web(consul)
+        owners = {"ping": "", "disk": "", "ready": "web-1"}
+        await txn(
+            consul,
+            *(check("set", id, Status="passing", ServiceID=owner) for id, owner in owners.items()),
+        )
+        stored = {each["CheckID"]: each for each in await consul.get("health/node/ext")}
+
+        def fail(id: str, **fields: Any) -> dict[str, Any]:
+            return check("cas", id, **{**stored[id], "Status": "critical", **fields})
+
+        for first, second in (("ping", "disk"), ("alive", "ready")):
+            for stale in (fail(first), fail(second, ModifyIndex=0), fail(second, ModifyIndex=1)):
+                assert [at for at, _ in await errors(consul, fail(first), stale)] == [1]
+
+        ids = ["ping", "disk", "alive", "ready"]
+        await txn(consul, *map(fail, ids))
+        failed = await consul.get("health/state/critical")
+        assert {each["CheckID"] for each in failed} == set(ids)
+
+
 async def fill_store(consul: ConsulClient) -> None:
     alarm = AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE")
     await node_of(consul).write_async(CommandKind.ALARM, alarm.SerializeToString(), MEMBER)
