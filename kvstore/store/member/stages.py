@@ -210,4 +210,4 @@ class StageRecorder:
                 timeline.advance("", {}, failed=error is not None)
             done(result, error)
 
-        return Read(timed_start, finish, read.caller, read.short)
+        return Read(timed_start, finish, read.caller, read.short, read.has_memory)

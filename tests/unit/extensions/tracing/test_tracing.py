@@ -17,7 +17,9 @@ from kvstore.extensions.tracing.grpc_calls import trace_methods
 from kvstore.extensions.tracing.requests import RequestTrace, Sampler, sampled_flag
 from kvstore.frontends.grpc.call import Call, MethodTable
 from kvstore.server.settings import UsageError, read_settings
+from kvstore.store.member.reads.read_jobs import Read
 from kvstore.store.member.stages import Stage, StageRecorder, TraceScope, current_traces
+from kvstore.store.statemachine import StateView
 from kvstore.store.statemachine.command import CommandKind, encode
 from raft.types import Entry, EntryKind
 from tests.support.event_loops import run_simulated
@@ -100,6 +102,17 @@ def test_scope_is_not_inherited_by_tasks_or_callbacks() -> None:
             await look()
         await look()
         assert seen == [(), (), (trace,), ()]
+
+    run_simulated(main())
+
+
+def test_traced_read_keeps_its_priority() -> None:
+    async def main() -> None:
+        read = Read(StateView.hash, lambda _result, _error: None, has_memory=True)
+        with TraceScope((RequestTrace(Sink(), {}),)):
+            traced = StageRecorder(lambda: False).read(read)
+        assert traced is not read
+        assert traced.has_memory
 
     run_simulated(main())
 
