@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from kvstore.store.statemachine import CommandKind, run
+from kvstore.store.statemachine.znodes.acls import ACL_ENTRIES_MAX
 from kvstore.store.statemachine.znodes.estimates import WriteEstimator
 from kvstore.store.statemachine.znodes.paths import Keys
 from kvstore.store.statemachine.znodes.payloads import read_outcomes, writes_payload
@@ -67,3 +70,20 @@ def test_only_nodes_that_are_not_cached_count_as_work(store):
     assert estimate_and_apply(bench, [[Check("/large")]])[0].work_bytes == 0
     bench.reopen()
     assert estimate_and_apply(bench, [[Check("/large")]])[0].work_bytes > len(DATA)
+
+
+def test_a_long_acl_is_decoded_only_a_few_times_per_slice(store):
+    bench = TreeBench(store)
+    acl = tuple(Acl(31, "ip", f"10.0.{n // 256}.{n % 256}") for n in range(ACL_ENTRIES_MAX))
+    estimate_and_apply(bench, [[Create("/protected", b"", acl)]])
+    slices, reads_by_slice = 0, Counter()
+
+    def peek(keys):
+        reads_by_slice[slices] += 1
+        with bench.machine.view() as view:
+            return [view.previous(key, view.revision) for key in keys]
+
+    estimator = WriteEstimator(Keys(PREFIX), IDENTITIES, bench.machine.is_cached, peek)
+    for _ in estimator.estimate([[Check("/protected")] * 20]):
+        slices += 1
+    assert max(reads_by_slice.values()) <= 5
