@@ -76,6 +76,13 @@ async def test_concurrent_writes_stop_at_the_quota(
         assert 0 <= excess_mib(members[0]) < 3.5
 
 
+@on_loop
+async def test_the_windows_of_all_members_add_up_to_half_the_space(tmp_path: Path) -> None:
+    async with running(tmp_path, "a", "b", "c", quota_bytes=64 * MIB) as nodes:
+        windows = [each.maintenance.quota.window_bytes() for each in nodes.by_name.values()]
+        assert 31 * MIB < sum(windows) < 33 * MIB
+
+
 @pytest.mark.parametrize(("large", "small"), [(21, 300), nightly(60, 2000)])
 @on_loop
 async def test_writes_that_add_nothing_raise_no_alarm(
